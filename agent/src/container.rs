@@ -12,8 +12,8 @@ use std::path::PathBuf;
 
 use swarm_image::ImageConfig;
 use swarm_model::{
-    Assignment, ContainerSpec, EngineDescription, GenericDemand, Limits, NodeId, PrivilegeProfile, Resources,
-    TaskSpec, TemplateContext, TemplateError, resource_env_var,
+    Assignment, ContainerSpec, EngineDescription, GenericDemand, NodeId, PrivilegeProfile, TaskSpec,
+    TemplateContext, TemplateError, resource_env_var,
 };
 use swarm_runtime::{ConfidentialData, EtcFiles, Hooks, InvalidSignal, Network, Signal};
 
@@ -65,7 +65,7 @@ pub(crate) fn container_spec(
     layers: Vec<PathBuf>,
     node: &NodeFacts,
 ) -> Result<swarm_runtime::ContainerSpec, ContainerError> {
-    let TaskSpec { container: spec, limits, reservations, .. } = &*assignment.spec;
+    let spec = &assignment.spec.container;
     let facts = TemplateContext::new(assignment, node.node, &node.engine);
     let expand =
         |field, text: &str| facts.expand(text).map_err(|source| ContainerError::Template { field, source });
@@ -95,7 +95,7 @@ pub(crate) fn container_spec(
         mounts,
         host_paths: mounts::host_paths(assignment, &facts)?,
         read_only_root: spec.read_only,
-        resources: runtime_resources(spec, limits, reservations),
+        resources: runtime_resources(assignment),
         docker_capabilities: assignment.privileges == PrivilegeProfile::Docker,
         cap_add: spec.cap_add.clone(),
         cap_drop: spec.cap_drop.clone(),
@@ -205,11 +205,8 @@ fn merge_environment(
     variables
 }
 
-fn runtime_resources(
-    spec: &ContainerSpec,
-    limits: &Limits,
-    reservations: &Resources,
-) -> swarm_runtime::Resources {
+pub(crate) fn runtime_resources(assignment: &Assignment) -> swarm_runtime::Resources {
+    let TaskSpec { container: spec, limits, reservations, .. } = &*assignment.spec;
     let reserved = reservations.cpu_nanos.saturating_mul(SHARES_PER_CPU) / 1_000_000_000;
     // Clamp to the kernel's bounds. Without a reservation the container gets the default, which is one CPU's shares.
     let reserved = (reserved > 0).then(|| reserved.clamp(2, 262_144));
@@ -224,6 +221,7 @@ fn runtime_resources(
         cpuset_mems: spec.cpuset_mems.clone(),
         pids: limits.pids,
         blkio_weight: spec.blkio_weight,
+        is_adjustable: assignment.is_standalone(),
     }
 }
 

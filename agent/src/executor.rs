@@ -82,6 +82,11 @@ pub trait Executor: Send + Sync + 'static {
     /// Replaces the signal for the next stop of a running container. `None` restores the configured signal.
     fn set_stop_signal(&self, _task: TaskId, _signal: Option<Signal>) {}
 
+    /// Pauses or unpauses a task's container for an operator. The error is a message for operators.
+    fn set_paused(&self, _task: TaskId, _is_paused: bool) -> BoxFuture<'static, Result<(), String>> {
+        Box::pin(std::future::ready(Err("this node cannot pause containers".to_owned())))
+    }
+
     /// Prevents a restart in place, because an operator is about to kill the task's container.
     fn forbid_restart(&self, _task: TaskId) {}
 

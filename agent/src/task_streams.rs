@@ -181,6 +181,10 @@ impl StreamContext {
                 true => send_success(halves).await,
                 false => reject(halves, start_rejection(NOT_RESTARTABLE_MESSAGE.to_owned())).await,
             },
+            Some(What::Pause(request)) => match self.executor.set_paused(task, request.is_paused).await {
+                Ok(()) => send_success(halves).await,
+                Err(reason) => reject(halves, start_rejection(reason)).await,
+            },
             Some(What::SetStopTimeout(request)) => self.set_stop_timeout(task, request, halves).await,
             Some(What::Signal(request)) if request.signal.is_empty() => {
                 let summary = self.queries.task_summary(task).await;
@@ -296,6 +300,10 @@ impl StreamContext {
             Ok(()) | Err(ContainerError::NotRunning { .. }) => Ok(()),
             Err(error) => Err(start_rejection(chain(&error))),
         });
+        if sent.is_ok() && signal != Signal::KILL {
+            // As in Docker, a signal ends a pause, so that the process can handle it. An error means that it has exited.
+            let _ = self.executor.set_paused(task, false).await;
+        }
         match sent {
             Ok(()) => send_success(halves).await,
             Err(rejection) => reject(halves, rejection).await,

@@ -179,6 +179,16 @@ impl Container {
         ContainerState::from_status(self.status())
     }
 
+    /// A paused container's [`Self::state`] is running.
+    pub fn is_paused(&self) -> bool {
+        self.state() == ContainerState::Running && self.status().is_paused
+    }
+
+    /// Returns the state as Docker names it.
+    pub fn state_name(&self) -> &'static str {
+        if self.is_paused() { "paused" } else { self.state().name() }
+    }
+
     pub fn task_id(&self) -> &str {
         self.task.as_ref().map_or("", |task| &task.id)
     }

@@ -25,13 +25,13 @@ pub use service::{SentServiceSpec, service_spec};
 pub use volume::{ANONYMOUS_VOLUME_LABEL, apply_driver_options, volume_request};
 
 /// Converts a number to an unsigned type. An absent number becomes 0.
-fn to_unsigned<T: TryFrom<i64>>(field: &str, number: Option<i64>) -> Result<T> {
+pub fn to_unsigned<T: TryFrom<i64>>(field: &str, number: Option<i64>) -> Result<T> {
     let number = number.unwrap_or(0);
     T::try_from(number).map_err(|_| Error::invalid(format!("invalid {field} {number}: out of range")))
 }
 
 /// Converts a limit to `u64`. Docker's -1, which means "unlimited" or "all", becomes `u64::MAX`.
-fn to_limit(field: &str, number: Option<i64>) -> Result<u64> {
+pub fn to_limit(field: &str, number: Option<i64>) -> Result<u64> {
     if number == Some(-1) { Ok(u64::MAX) } else { to_unsigned(field, number) }
 }
 

@@ -4,6 +4,7 @@ mod anonymous_volumes;
 mod archive;
 mod attach;
 mod build;
+mod connect;
 mod containers;
 mod create;
 mod detach_keys;
@@ -20,6 +21,7 @@ mod images;
 #[cfg(test)]
 mod interface_tests;
 mod lifecycle;
+mod live_changes;
 mod logs;
 mod networks;
 mod nodes;
@@ -48,12 +50,6 @@ const NOT_IMPLEMENTED: &[(&str, &str, &str)] = &[
     ("/grpc", build::BUILDKIT, "build"),
     ("/images/search", "searching a registry", "images"),
     ("/containers/{id}/attach/ws", "attaching over WebSocket", "attach"),
-    ("/containers/{id}/pause", "pausing a container", "kill --signal STOP"),
-    ("/containers/{id}/unpause", "pausing a container", "kill --signal CONT"),
-    ("/containers/{id}/rename", "renaming a container", "service create"),
-    ("/containers/{id}/update", "updating a container", "service update"),
-    ("/networks/{id}/connect", "connecting an existing container", "service update --network-add"),
-    ("/networks/{id}/disconnect", "disconnecting a container", "service update --network-rm"),
 ];
 
 pub fn router() -> Router {
@@ -122,6 +118,8 @@ fn swarm_routes() -> Router {
         .route("/networks/create", post(networks::create))
         .route("/networks/prune", post(networks::prune))
         .route("/networks/{id}", get(networks::inspect).delete(networks::remove))
+        .route("/networks/{id}/connect", post(connect::connect))
+        .route("/networks/{id}/disconnect", post(connect::disconnect))
         .route("/volumes", get(volumes::list))
         .route("/volumes/create", post(volumes::create))
         .route("/volumes/prune", post(volumes::prune))
@@ -148,6 +146,10 @@ fn container_routes() -> Router {
         .route("/containers/{id}/stop", post(lifecycle::stop))
         .route("/containers/{id}/restart", post(lifecycle::restart))
         .route("/containers/{id}/kill", post(lifecycle::kill))
+        .route("/containers/{id}/pause", post(|call| live_changes::set_paused(call, true)))
+        .route("/containers/{id}/unpause", post(|call| live_changes::set_paused(call, false)))
+        .route("/containers/{id}/rename", post(live_changes::rename))
+        .route("/containers/{id}/update", post(live_changes::update))
         .route("/containers/{id}/wait", post(containers::wait))
         .route("/containers/{id}/logs", get(logs::container_logs))
         .route("/containers/{id}/stats", get(stats::stats))

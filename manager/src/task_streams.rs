@@ -111,6 +111,7 @@ impl TaskStreams {
                 | What::Kill(_)
                 | What::Signal(_)
                 | What::Restart(_)
+                | What::Pause(_)
                 | What::SetStopTimeout(_)
                 | What::CopyOut(_)
                 | What::CopyIn(_)

@@ -25,6 +25,8 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How often to check whether a container is frozen yet. The first check usually succeeds.
 const FREEZE_POLL_INTERVAL: Duration = Duration::from_micros(500);
+/// How long the processes may take to freeze for an operator's pause.
+const HOLD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The client's non-blocking stdio ends. With a terminal, `stdin` and `stdout` are one file and there is no `stderr`.
 #[derive(Debug, Default)]
@@ -93,6 +95,23 @@ impl Container {
     /// if the container has exited, its shim is too old, or a process does not freeze.
     pub fn pause(&self, until: Duration) -> Result<(), SessionError> {
         self.call_shim(&Request::Pause(until))?;
+        self.wait_until_frozen(until)
+    }
+
+    /// Starts or ends an operator's pause. It outlives the daemon, and is independent of [`Self::pause`].
+    pub fn set_held(&self, is_held: bool) -> Result<(), SessionError> {
+        self.call_shim(&Request::Hold(is_held))?;
+        if is_held && let Err(error) = self.wait_until_frozen(crate::since_boot() + HOLD_TIMEOUT) {
+            return self.call_shim(&Request::Hold(false)).and(Err(error));
+        }
+        Ok(())
+    }
+
+    pub fn is_held(&self) -> bool {
+        self.cgroup.is_frozen() && self.call_shim(&Request::CheckHeld).is_ok()
+    }
+
+    fn wait_until_frozen(&self, until: Duration) -> Result<(), SessionError> {
         let failed = |error| session_error(self.id().to_owned(), error);
         let cgroup = LaunchRecord::read(&self.directory).map_err(failed)?.cgroup;
         while !cgroup.is_fully_frozen().map_err(failed)? {

@@ -15,6 +15,7 @@ mod spec;
 
 mod container;
 mod exec_session;
+mod live_changes;
 mod runtime;
 
 mod launch;

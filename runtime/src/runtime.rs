@@ -15,7 +15,7 @@ use std::path::{Component, Path, PathBuf};
 use swarm_remove::remove_tree;
 
 use crate::apparmor;
-use crate::cgroup::{Cgroup, CgroupLayout, CpusetMode, DeviceFilter, DeviceRule};
+use crate::cgroup::{Cgroup, CgroupLayout, CpusetMode, DeviceFilter};
 use crate::container::Container;
 use crate::container_directory::{
     ContainerDir, LaunchRecord, PRIVATE_MOUNTS_DIR, ProcessRecord, WRITABLE_DIRS,
@@ -196,14 +196,12 @@ impl Runtime {
             std::mem::take(&mut spec.confidential).to_memfd().map_err(prepare("its secrets and configs"))?;
         let devices = devices::find(&spec).map_err(prepare("its devices"))?;
         let sets = &spec.resources;
-        let has_cpusets = sets.cpuset_cpus.is_some() || sets.cpuset_mems.is_some();
+        let has_cpusets = sets.is_adjustable || sets.cpuset_cpus.is_some() || sets.cpuset_mems.is_some();
         let cpusets = if has_cpusets { CpusetMode::Separate } else { CpusetMode::Inherited };
         let cgroup = self.cgroup_layout.cgroup(&self.cgroup_parent, &id, cpusets);
         let limited = cgroup.create(&spec.resources).and_then(|()| match spec.privileged {
             true => Ok(()),
-            false => self
-                .device_filter
-                .restrict(&cgroup, &devices.iter().map(DeviceRule::from).collect::<Vec<_>>()),
+            false => self.device_filter.restrict(&cgroup, &spec.device_rules_with(&devices)),
         });
         limited.map_err(|source| StartError::Cgroup { id: id.clone(), source })?;
         self.shared_directories

@@ -253,6 +253,9 @@ pub struct Resources {
     /// The container's share of a contended disk, from 10 to 1000.
     #[serde(default)]
     pub blkio_weight: Option<u32>,
+    /// Whether the container may get a cpuset while it runs. It matters only until the cgroup is created.
+    #[serde(skip)]
+    pub is_adjustable: bool,
 }
 
 /// The contents of the network-related files in `/etc`. `None` keeps the image's file.

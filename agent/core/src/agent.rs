@@ -8,6 +8,7 @@ mod files;
 mod health;
 mod held_exits;
 mod kept_files;
+mod live_changes;
 mod networks;
 mod ports;
 mod recover;
@@ -191,6 +192,10 @@ impl AgentCore {
             Event::ListenersFound { task, pid, listeners } => {
                 self.on_listeners_found(now, task, pid, &listeners)
             }
+            Event::SettingsApplied { task, version, result } => {
+                self.on_settings_applied(task, version, result)
+            }
+            Event::PauseChanged { task, pid, is_paused } => self.on_pause_changed(now, task, pid, is_paused),
             Event::RestartRequested { task } => self.request_restart(now, task),
             Event::StopTimeoutSet { task, timeout } => self.set_stop_timeout(now, task, timeout),
             Event::Exited { task, exit } => self.on_container_exited(now, task, exit),

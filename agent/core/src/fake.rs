@@ -59,6 +59,7 @@ impl FakeNode {
     }
 
     /// Starts an operation and schedules its result as a future event.
+    #[expect(clippy::too_many_lines, reason = "the match has one arm for each operation")]
     pub fn start_operation(&mut self, now: Timestamp, operation: Operation) {
         let OperationDelays { prepare, start, stop } = self.delays;
         match operation {
@@ -95,6 +96,10 @@ impl FakeNode {
                     Listeners { reachable_ports: assignment.watched_ports(), ..Listeners::default() };
                 self.schedule(now, Event::ListenersFound { task: assignment.task, pid, listeners });
             }
+            Operation::ApplySettings(assignment) => {
+                let (task, version) = (assignment.task, assignment.settings_version);
+                self.schedule(now, Event::SettingsApplied { task, version, result: Ok(()) });
+            }
             Operation::Kill(task) => self.exit_container(now, task, signal_exit(137, "SIGKILL")),
             Operation::Remove(task) => {
                 self.containers.remove(&task);
@@ -120,6 +125,7 @@ impl FakeNode {
             | Operation::CancelProbe { .. }
             | Operation::CancelPrepare(_)
             | Operation::SetPorts(_)
+            | Operation::Unpause(_)
             | Operation::Adopt(_)
             | Operation::DiscardFiles(_)
             | Operation::KeepFiles(_)
@@ -260,5 +266,6 @@ pub fn test_assignment(task: TaskId, desired: swarm_model::DesiredState) -> swar
         route_ports: Default::default(),
         required_ports: Default::default(),
         keeps_files: false,
+        settings_version: 0,
     }
 }

@@ -126,6 +126,8 @@ pub(crate) struct TaskEntry {
     pub started_at: Option<Timestamp>,
     /// Whether the result of a start is pending. A container that exits at once reports its exit before that result.
     pub is_start_pending: bool,
+    /// Whether the result of [`crate::Operation::ApplySettings`] is pending.
+    pub is_applying_settings: bool,
     /// Whether the container is being stopped for a restart that an operator requested.
     pub is_restart_requested: bool,
     /// An operator's grace period for the next stop, and when it was set.
@@ -152,6 +154,7 @@ impl TaskEntry {
             restarts: record.restarts,
             started_at: None,
             is_start_pending: false,
+            is_applying_settings: false,
             is_restart_requested: false,
             stop_timeout: None,
         }
@@ -207,10 +210,13 @@ impl TaskEntry {
     }
 
     /// Advances the reported state. Returns `false` if the task has already reached or passed that state.
-    pub fn advance_status(&mut self, to: TaskStatus) -> bool {
+    pub fn advance_status(&mut self, mut to: TaskStatus) -> bool {
         let advances = to.state > self.status.state;
         if advances {
             let run_duration = self.status_at(to.at).run_duration.filter(|_| to.state != TaskState::Running);
+            if !to.state.is_final() {
+                (to.is_paused, to.settings_version) = (self.status.is_paused, self.status.settings_version);
+            }
             self.restarts.reported.is_waiting &= !to.state.is_final();
             self.status = TaskStatus { run_duration, restarts: self.restarts.status(), ..to };
         }
@@ -252,6 +258,8 @@ pub(crate) fn status(state: TaskState, at: Timestamp) -> TaskStatus {
         denied_registry: None,
         is_unstartable: false,
         ports: None,
+        is_paused: false,
+        settings_version: 0,
         restarts: None,
     }
 }

@@ -22,6 +22,7 @@ mod directory_sizes;
 mod disk_probe;
 mod disk_watch;
 mod health;
+mod live_changes;
 mod node;
 mod prune;
 mod state_writer;
@@ -224,6 +225,8 @@ impl Executor for LocalExecutor {
             Operation::PublishDownBackends(report) => down_backends::publish(&data_path, report),
             Operation::PollDownBackends(nodes) => down_backends::poll(data_path, nodes),
             Operation::SetPorts(assignment) => data_path::set_ports(data_path, assignment),
+            Operation::ApplySettings(assignment) => live_changes::apply_settings(node, data_path, assignment),
+            Operation::Unpause(task) => live_changes::unpause(node, task),
             Operation::Adopt(assignment) => {
                 containers.add_to_log_history(&assignment);
                 data_path::adopt_stray_network(data_path, assignment)
@@ -305,6 +308,13 @@ impl Executor for LocalExecutor {
 
     fn set_stop_signal(&self, task: TaskId, signal: Option<Signal>) {
         self.node.tasks.with_task(task, |local| local.stop_signal = signal);
+    }
+
+    fn set_paused(&self, task: TaskId, is_paused: bool) -> BoxFuture<'static, Result<(), String>> {
+        let node = Arc::clone(&self.node);
+        let changed =
+            self.node.task_tracker.spawn_blocking(move || live_changes::set_paused(&node, task, is_paused));
+        changed.map(|done| done.unwrap_or_else(|error| Err(error.to_string()))).boxed()
     }
 
     fn forbid_restart(&self, task: TaskId) {

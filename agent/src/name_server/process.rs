@@ -1,6 +1,7 @@
 //! The DNS server process. It trusts the agent on its stdin, and keeps answering from its last tables after that
 //! agent has exited. It exits with its last task, on SIGTERM, or when a later agent stores other tables.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -96,6 +97,8 @@ struct Server {
     dns: Arc<DnsServer>,
     /// The number of running tasks. `None` before the first task.
     task_count: watch::Sender<Option<usize>>,
+    /// Cancelled to stop serving a task with its former networks. The key is the inode of the task's UDP socket.
+    served: parking_lot::Mutex<BTreeMap<u64, CancellationToken>>,
     /// Cancelled to stop reading from the tasks' sockets.
     closing: CancellationToken,
 }
@@ -121,12 +124,17 @@ impl Server {
 
     fn add_task(&self, config: TaskConfig, files: Vec<OwnedFd>) -> io::Result<()> {
         let [udp, tcp, shim, netns] = files.try_into().map_err(|_| io::ErrorKind::InvalidData)?;
+        let inode = rustix::fs::fstat(&udp)?.st_ino;
         let sockets = DnsSockets { udp: udp.into(), tcp: tcp.into() };
         let answering = self.dns.serve_task(sockets, task_dns_config(config, netns))?;
-        let (tasks, closing) = (self.task_count.clone(), self.closing.clone());
+        let (tasks, closing) = (self.task_count.clone(), self.closing.child_token());
         tasks.send_modify(|count| *count = Some(count.unwrap_or(0) + 1));
+        let mut served = self.served.lock();
+        served.retain(|_, token| !token.is_cancelled());
+        served.insert(inode, closing.clone()).inspect(CancellationToken::cancel);
         tokio::spawn(async move {
             closing.run_until_cancelled(wait_for_exit(shim.as_fd())).await;
+            closing.cancel();
             drop(answering);
             tasks.send_modify(|count| *count = count.map(|count| count - 1));
         });

@@ -76,7 +76,7 @@ pub async fn list(call: ApiCall) -> Result {
             && (!filters.has("name")
                 || name.is_match(&it.name())
                 || name.is_match(&format!("/{}", it.name())))
-            && filters.matches_exact("status", it.state().name())
+            && filters.matches_exact("status", it.state_name())
             && filters.matches_exact("health", it.health())
             && filters.matches_any("exited", |code| {
                 it.state() == ContainerState::Exited && code.parse() == Ok(it.exit_code())

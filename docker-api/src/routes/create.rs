@@ -162,7 +162,7 @@ fn format_14_options(spec: Option<&v1::ServiceSpec>) -> Vec<&'static str> {
 }
 
 /// Docker's error for a name that another container has. Clients match on this text.
-async fn name_conflict_error(cluster: &Cluster, name: &str) -> Option<Error> {
+pub async fn name_conflict_error(cluster: &Cluster, name: &str) -> Option<Error> {
     let other = Container::find(cluster, name).await.ok().filter(|other| other.name() == name)?;
     Some(Error::conflict(format!(
         "Conflict. The container name \"/{name}\" is already in use by container \"{}\". You have to remove that \

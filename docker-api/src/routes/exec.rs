@@ -53,6 +53,10 @@ pub async fn create(call: ApiCall) -> Result {
         )));
     }
     let container = Container::find(call.cluster(), &call.id).await?;
+    if container.is_paused() {
+        let id = container.id();
+        return Err(Error::conflict(format!("Container {id} is paused, unpause the container before exec")));
+    }
     // Every command in a privileged container is privileged.
     let gains_privileges = is_set(privileged) && !container.container_spec().privileged;
     reject_if_set(&[("exec --privileged in a container without --privileged", gains_privileges)])?;

@@ -34,16 +34,32 @@ pub const OUTPUT_READ_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 const MAX_UPDATE_ATTEMPTS: u32 = 5;
 
 pub async fn edit_service(cluster: &Cluster, id: &str, change: impl Fn(&mut v1::ServiceSpec)) -> Result<()> {
+    let change = |spec: &mut v1::ServiceSpec| {
+        change(spec);
+        Ok(())
+    };
+    try_edit_service(cluster, id, change).await.map(drop)
+}
+
+/// Changes a service's spec, and retries after a concurrent change. Returns the former spec and the new version.
+pub async fn try_edit_service(
+    cluster: &Cluster,
+    id: &str,
+    change: impl Fn(&mut v1::ServiceSpec) -> Result<()>,
+) -> Result<(v1::ServiceSpec, u64)> {
     let mut attempts = 1;
     loop {
         let service = cluster.service(id).await?;
-        let mut spec = service.spec.unwrap_or_default();
-        change(&mut spec);
+        let before = service.spec.unwrap_or_default();
+        let mut spec = before.clone();
+        change(&mut spec)?;
         match cluster.update_service(id, service.meta.unwrap_or_default().version, spec).await {
             Err(status) if status.code() == tonic::Code::Aborted && attempts < MAX_UPDATE_ATTEMPTS => {
                 attempts += 1
             }
-            result => return Ok(result.map(drop)?),
+            result => {
+                return Ok((before, result?.service.and_then(|it| it.meta).unwrap_or_default().version));
+            }
         }
     }
 }
@@ -190,7 +206,15 @@ async fn terminate(cluster: &Cluster, container: &Container, options: StopOption
         options.send(cluster, container).await?;
         edit_service(cluster, container.id(), |spec| spec.stopped = true).await?;
     } else if !grace.is_zero() {
-        send_signal(cluster, container, options.signal).await?;
+        match send_signal(cluster, container, options.signal).await {
+            // An older agent needs the signal's name.
+            Err(error) if options.signal.is_empty() && error.status == StatusCode::CONFLICT => {
+                let configured = container.container_spec().stop_signal.as_str();
+                send_signal(cluster, container, if configured.is_empty() { "TERM" } else { configured })
+                    .await?
+            }
+            sent => sent?,
+        }
     }
     if let Ok(exited) = timeout(grace, watch.wait_until(container.id(), has_exited)).await {
         return exited.map(drop);

@@ -210,7 +210,9 @@ async fn describe_cluster(
     info.mem_total = Some(to_signed(resources.memory_bytes));
     info.images = images.iter().map(|image| &image.digest).collect::<BTreeSet<_>>().len().try_into().ok();
     info.containers = containers.len().try_into().ok();
-    info.containers_running = running.try_into().ok();
+    let paused = containers.iter().filter(|it| it.is_paused()).count();
+    info.containers_paused = paused.try_into().ok();
+    info.containers_running = (running - paused).try_into().ok();
     info.containers_stopped = (containers.len() - running).try_into().ok();
     info.swarm = Some(docker::SwarmInfo {
         node_id: Some(node_id),

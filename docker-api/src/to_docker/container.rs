@@ -66,7 +66,7 @@ pub fn summary(
         created: Some(to_seconds(container.created_at())),
         ports: Some(summaries),
         labels: Some(merged_labels(container, image)),
-        state: container.state().name().parse().ok(),
+        state: container.state_name().parse().ok(),
         status: Some(status_text(container)),
         host_config: Some(docker::ContainerSummaryHostConfig {
             network_mode: request["HostConfig"]["NetworkMode"].as_str().map(str::to_owned),
@@ -128,9 +128,9 @@ fn state(container: &Container, health: Option<docker::Health>) -> docker::Conta
     let (state, status) = (container.state(), container.status());
     let or_never = |at: Option<u64>| Some(at.and_then(format_time).unwrap_or_else(|| ZERO_TIME.to_owned()));
     docker::ContainerState {
-        status: state.name().parse().ok(),
+        status: container.state_name().parse().ok(),
         running: Some(state.is_up()),
-        paused: Some(false),
+        paused: Some(container.is_paused()),
         restarting: Some(state == ContainerState::Restarting),
         oom_killed: Some(status.oom_killed),
         dead: Some(false),
@@ -354,6 +354,7 @@ fn status_text(container: &Container) -> String {
     let (code, exited) = (container.exit_code(), format_age(container.status().at));
     match (container.state(), container.status().health()) {
         (ContainerState::Created, _) => "Created".to_owned(),
+        _ if container.is_paused() => format!("Up {up} (Paused)"),
         (ContainerState::Running, v1::HealthState::Unspecified) => format!("Up {up}"),
         (ContainerState::Running, v1::HealthState::Starting) => format!("Up {up} (health: starting)"),
         (ContainerState::Running, _) => format!("Up {up} ({})", container.health()),

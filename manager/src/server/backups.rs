@@ -52,6 +52,7 @@ pub fn volume_request(
         | What::Kill(_)
         | What::Signal(_)
         | What::Restart(_)
+        | What::Pause(_)
         | What::SetStopTimeout(_)
         | What::Build(_) => return Ok(None),
     };

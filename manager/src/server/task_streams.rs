@@ -52,6 +52,7 @@ impl TaskStreams for TaskStreamCalls {
                     | What::Kill(_)
                     | What::Signal(_)
                     | What::Restart(_)
+                    | What::Pause(_)
                     | What::SetStopTimeout(_)
                     | What::Connect(_)
                     | What::PruneNode(_)
@@ -343,6 +344,7 @@ fn audit_entry(what: What) -> Option<(&'static str, String)> {
         What::Attach(_) => Some(("attach", String::new())),
         What::Kill(_) => Some(("kill", String::new())),
         What::Restart(_) => Some(("restart", String::new())),
+        What::Pause(pause) => Some((if pause.is_paused { "pause" } else { "unpause" }, String::new())),
         What::SetStopTimeout(params) => Some(("stop-timeout", format!("{}s", params.seconds))),
         What::Signal(params) => Some(("signal", params.signal)),
         What::Connect(v1::ConnectToPort { port: 0 }) => Some(("port-forward", String::new())),

@@ -194,6 +194,8 @@ mod tests {
             denied_registry: None,
             is_unstartable: false,
             ports: None,
+            is_paused: false,
+            settings_version: 0,
             restarts: None,
         };
         TaskView {

@@ -53,6 +53,7 @@ mod session;
 mod spec;
 mod stack;
 mod stack_history;
+pub mod standalone;
 mod task;
 mod task_state;
 mod template;

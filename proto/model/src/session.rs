@@ -275,6 +275,10 @@ pub struct Assignment {
     /// The container's writable layer is kept after the task stops, for the next task of the slot.
     #[serde(default, skip_serializing_if = "is_default")]
     pub keeps_files: bool,
+    /// The service's version if it is a standalone container, whose live settings may change. Otherwise 0. It is not
+    /// stored, so a new agent process applies the settings again.
+    #[serde(skip)]
+    pub settings_version: u64,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {

@@ -164,6 +164,12 @@ pub struct TaskStatus {
     /// The container's listening ports. `None` if it is not running, or if its agent predates state format 14.
     #[serde(skip)]
     pub ports: Option<PortStatus>,
+    /// Whether an operator has paused the container. It keeps its state, but gets no traffic.
+    #[serde(skip)]
+    pub is_paused: bool,
+    /// The [`crate::Assignment::settings_version`] that the agent last applied. `error` is set if that failed.
+    #[serde(skip)]
+    pub settings_version: u64,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -195,6 +201,8 @@ impl TaskStatus {
             denied_registry: None,
             is_unstartable: false,
             ports: None,
+            is_paused: false,
+            settings_version: 0,
             restarts: None,
         }
     }

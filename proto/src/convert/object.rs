@@ -22,6 +22,8 @@ messages! {
         denied_registry: truncated,
         restarts,
         ports,
+        is_paused,
+        settings_version,
     }
     ContainerRestarts { count, short_runs, is_waiting, last_exit_code, last_oom_killed }
 }

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use super::{Cgroup, CgroupError, Controller, write_file};
+use super::{Cgroup, CgroupError, Controller, read_text, write_file};
 use crate::spec::{DEFAULT_PIDS_LIMIT, Resources};
 
 /// The default period of the CPU quota, as in Docker and Kubernetes.
@@ -80,6 +80,40 @@ pub fn apply_limits(cgroup: &Cgroup, resources: &Resources) -> Result<(), Cgroup
     }
 }
 
+/// Restores the kernel's default for each memory and CPU setting that `resources` lacks.
+pub fn remove_unset_limits(cgroup: &Cgroup, resources: &Resources) -> Result<(), CgroupError> {
+    let no_memory_limit = resources.memory_bytes.is_none();
+    let defaults = [
+        (
+            no_memory_limit,
+            Controller::Memory,
+            ("memory.memsw.limit_in_bytes", "-1"),
+            ("memory.swap.max", "max"),
+        ),
+        (no_memory_limit, Controller::Memory, ("memory.limit_in_bytes", "-1"), ("memory.max", "max")),
+        (resources.cpu_nanos.is_none(), Controller::Cpu, ("cpu.cfs_quota_us", "-1"), ("cpu.max", "max")),
+        (resources.cpu_shares.is_none(), Controller::Cpu, ("cpu.shares", "1024"), ("cpu.weight", "100")),
+        (resources.cpuset_cpus.is_none(), Controller::Cpuset, ("cpuset.cpus", ""), ("cpuset.cpus", "\n")),
+        (resources.cpuset_mems.is_none(), Controller::Cpuset, ("cpuset.mems", ""), ("cpuset.mems", "\n")),
+    ];
+    for (_, controller, legacy, unified) in defaults.into_iter().filter(|(is_unset, ..)| *is_unset) {
+        let (path, (name, value)) = match controller_dir(cgroup, controller) {
+            Ok(ControllerDir::Legacy(path)) => (path, legacy),
+            Ok(ControllerDir::Unified(path)) => (path, unified),
+            Err(_) => continue,
+        };
+        let file = path.join(name);
+        if value.is_empty() {
+            // A v1 cpuset cannot be empty, so it gets its parent's value.
+            let parent = path.with_file_name(name);
+            write_file(&file, &read_text(&parent).map_err(|e| CgroupError::new("read", &parent, e))?)?;
+        } else if file.exists() {
+            write_file(&file, value)?;
+        }
+    }
+    Ok(())
+}
+
 pub fn apply_cpu_quota(cgroup: &Cgroup, resources: &Resources) -> Result<(), CgroupError> {
     let Some(nanos) = resources.cpu_nanos else { return Ok(()) };
     let period = resources.cpu_period_micros.unwrap_or(CPU_PERIOD_MICROS);
@@ -116,7 +150,12 @@ fn limit_memory(directory: &ControllerDir<'_>, bytes: u64, with_swap: u64) -> Re
             (path.join("memory.max"), path.join("memory.swap.max"), swap)
         }
     };
-    write_file(&limit, &bytes.to_string())?;
+    if let Err(error) = write_file(&limit, &bytes.to_string()) {
+        // Cgroup v1 rejects a memory limit above the current limit for memory plus swap.
+        write_file(&swap_limit, &swap_value)
+            .and_then(|()| write_file(&limit, &bytes.to_string()))
+            .map_err(|_| error)?;
+    }
     // The file is missing if the kernel does not account swap.
     if swap_limit.exists() {
         write_file(&swap_limit, &swap_value)?;

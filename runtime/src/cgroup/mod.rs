@@ -181,6 +181,13 @@ impl Cgroup {
         limits::apply_cpu_quota(self, resources)
     }
 
+    /// Changes the limits of a running container, and removes those that `resources` lacks.
+    pub fn replace_limits(&self, resources: &Resources) -> Result<(), CgroupError> {
+        limits::remove_unset_limits(self, resources)?;
+        limits::apply_limits(self, resources)?;
+        limits::apply_cpu_quota(self, resources)
+    }
+
     /// Moves the calling thread, which must be the only one of its process, into the v1 directories.
     ///
     /// It writes 0 to `tasks` rather than its PID to `cgroup.procs`. For the calling thread, the kernel skips the

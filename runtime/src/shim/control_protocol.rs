@@ -16,6 +16,8 @@
 //! → {"pause":{"secs":81,"nanos":0}}             ← the state; freezes the container until then; since version 3
 //! → "resume"                                    ← the state, or "refused" if already thawed; since version 3
 //! → {"relay":{"from":61080,"to":80}}            ← the state, once the relay listens; since version 4
+//! → {"hold":true}                               ← the state; freezes the container until `false`; since version 5
+//! → "check_held"                                ← the state, or "refused" if not held; since version 5
 //!                                               ← {"refused":{"code":127,"reason":"command not found: …"}}
 //! ```
 //!
@@ -49,7 +51,7 @@ use crate::fd_passing::{open_socket, with_socket_address};
 use crate::spec::{CopySpec, ExecSpec, WindowSize};
 
 /// The protocol version, which is incremented with each addition.
-pub const VERSION: u32 = 4;
+pub const VERSION: u32 = 5;
 
 const SOCKET_NAME: &str = "control";
 /// The listen backlog. The shim accepts a client within microseconds.
@@ -71,6 +73,9 @@ pub enum Request {
     Signal(i32),
     Resize(WindowSize),
     Detach,
+    /// Starts or ends an operator's pause, which has no deadline and is independent of `Pause` and `Resume`.
+    Hold(bool),
+    CheckHeld,
 }
 
 /// A relay from one container port to another, which adds a PROXY protocol header to each connection.

@@ -1,5 +1,7 @@
 //! Freezes a container while a snapshot of its volume is copied, or once its lease (its time-limited permission to
 //! write to storage) has expired. The shim freezes and thaws the container on time, even if the daemon is down.
+//!
+//! An operator's pause (a *hold*) freezes it too. The container runs only while none of the three reasons applies.
 
 use std::io::{self, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -30,6 +32,7 @@ pub struct FreezeControl {
     lease: Option<Lease>,
     /// The timer that ends the current pause, if the container is paused.
     pause_timer: Option<Alarm>,
+    is_held: bool,
 }
 
 #[derive(Debug)]
@@ -56,7 +59,7 @@ impl FreezeControl {
         storage: Option<NfsMounts>,
     ) -> io::Result<Self> {
         let lease = lease.map(|until| Lease::start(directory, until, storage)).transpose()?;
-        Ok(Self { directory: directory.clone(), lease, pause_timer: None })
+        Ok(Self { directory: directory.clone(), lease, pause_timer: None, is_held: false })
     }
 
     /// Returns the timers that the shim must poll.
@@ -95,6 +98,15 @@ impl FreezeControl {
         self.update_freezer()
     }
 
+    pub fn is_held(&self) -> bool {
+        self.is_held
+    }
+
+    pub fn set_held(&mut self, is_held: bool) -> io::Result<()> {
+        let before = std::mem::replace(&mut self.is_held, is_held);
+        self.update_freezer().inspect_err(|_| self.is_held = before)
+    }
+
     /// Stops the watchdog after the container has exited. This releases the container's mounts, so that all its writes
     /// reach the file server before the exit is reported.
     pub fn stop_watchdog(&mut self) {
@@ -106,7 +118,7 @@ impl FreezeControl {
 
     pub fn update_freezer(&mut self) -> io::Result<()> {
         self.pause_timer.take_if(|pause| pause.has_fired());
-        let is_paused = self.pause_timer.is_some();
+        let is_paused = self.pause_timer.is_some() || self.is_held;
         let Some(lease) = &mut self.lease else {
             return LaunchRecord::read(&self.directory)?
                 .cgroup

@@ -221,6 +221,14 @@ impl SessionContext {
                     sessions,
                 )
             }
+            Request::Hold(is_held) => {
+                let changed = self.freeze_control.set_held(is_held);
+                self.respond(client, changed, "cannot freeze or thaw the container", sessions)
+            }
+            Request::CheckHeld => {
+                let held = self.freeze_control.is_held().then_some(()).ok_or(io::ErrorKind::NotFound.into());
+                self.respond(client, held, "the container is not paused", sessions)
+            }
             Request::Relay(ports) => {
                 let listens = self.relays.ensure_running(self.init_pid, ports);
                 let failure = format!(
@@ -228,6 +236,23 @@ impl SessionContext {
                     ports.from
                 );
                 self.respond(client, listens, &failure, sessions)
+            }
+            Request::Exec(_)
+            | Request::Copy(_)
+            | Request::Attach(_)
+            | Request::Signal(_)
+            | Request::Resize(_)
+            | Request::Detach => self.open_session(client, request, sessions),
+        }
+    }
+
+    fn open_session(&mut self, client: Client, request: Request, sessions: usize) -> Session {
+        match request {
+            Request::Exec(ExecSpec { is_probe: false, .. }) | Request::Copy(_)
+                if self.freeze_control.is_held() =>
+            {
+                client.reject("the container is paused; unpause it first".to_owned());
+                Session::Closed
             }
             Request::Exec(ExecSpec { is_probe: true, .. }) if sessions > MAX_SESSIONS => {
                 reject_over_limit(&client)
@@ -250,7 +275,7 @@ impl SessionContext {
                     Session::Closed
                 }
             },
-            Request::Signal(_) | Request::Resize(_) | Request::Detach => {
+            _ => {
                 client.reject("internal error: the container received a signal, resize or detach request outside an exec or attach session".to_owned());
                 Session::Closed
             }

@@ -126,7 +126,7 @@ pub async fn print_tasks(client: &Client, mut tasks: Vec<v1::Task>, args: &ListA
 fn task_row(task: &v1::Task, is_history: bool, no_trunc: bool) -> Row {
     let status = task.status.clone().unwrap_or_default();
     let name = format!("{}.{}", task.service_name, task.slot);
-    let state = capitalize(&task_state(status.state()));
+    let state = if status.is_paused { "Paused".to_owned() } else { capitalize(&task_state(status.state())) };
     let shown = if status.restarts.is_some_and(|it| it.is_waiting) { "Restarting" } else { &state };
     let current = format!("{shown} {}", time_ago(status.at));
     // A pending task has its reason in the message, and a finished task has it in the error.

@@ -259,6 +259,8 @@ impl FakeRuntime {
             | Operation::SetHealthPort(_)
             | Operation::CancelPrepare(_)
             | Operation::SetPorts(_)
+            | Operation::ApplySettings(_)
+            | Operation::Unpause(_)
             | Operation::Adopt(_)
             | Operation::CollectGarbage { .. } => Vec::new(),
         }

@@ -6,6 +6,8 @@ mod containers;
 mod discovery;
 mod files;
 mod images;
+mod live_changes;
+mod run_options;
 mod swarm_objects;
 mod swarm_specs;
 

@@ -60,7 +60,7 @@ impl AgentCore {
         let Some(entry) = self.tasks.get(&task).filter(|entry| entry.phase == TaskPhase::Running) else {
             return;
         };
-        let Some(readiness) = &entry.readiness else { return };
+        let Some(readiness) = entry.readiness.as_ref().filter(|_| !entry.status.is_paused) else { return };
         match readiness.next_probe() {
             NextProbe::Hook => {
                 let hook = entry.assignment.spec.container.post_start.clone();
@@ -125,6 +125,8 @@ impl AgentCore {
         let Some(run) = ended else { return };
         let phase = self.tasks.get(&task).map_or(TaskPhase::Ended, |entry| entry.phase);
         match (kind, phase) {
+            // The pause may have failed the check, which runs again after the pause.
+            (ProbeKind::Check, _) if self.tasks.get(&task).is_some_and(|it| it.status.is_paused) => {}
             (ProbeKind::PostStart, TaskPhase::Running) => {
                 self.on_post_start_finished(now, task, &to_check_result(now, run, result))
             }

@@ -98,7 +98,9 @@ impl AgentCore {
         };
         // Waits for pending start and probe results, so that they are not attributed to the restarted container.
         let kinds = [ProbeKind::PostStart, ProbeKind::Check, ProbeKind::PreStop];
-        let is_busy = entry.is_start_pending || kinds.iter().any(|it| self.probes.is_running(task, *it));
+        let is_busy = entry.is_start_pending
+            || entry.is_applying_settings
+            || kinds.iter().any(|it| self.probes.is_running(task, *it));
         // A task on shared storage needs a lease from a manager. Starting without one would fail and end the task.
         let lacks_lease = entry.assignment.is_fenced && self.dialer.active_session().is_none();
         if is_busy || lacks_lease {

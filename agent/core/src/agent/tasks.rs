@@ -144,7 +144,7 @@ impl AgentCore {
             next_step(entry.phase, desired, self.has_all_assignments || is_restart)
         };
         match step {
-            NextStep::Wait => {}
+            NextStep::Wait => self.apply_live_settings(task),
             NextStep::QueuePrepare => {
                 entry.phase = TaskPhase::PrepareQueued;
                 self.prepare_queue.enqueue(task);
@@ -222,6 +222,7 @@ impl AgentCore {
     }
 
     pub(super) fn stop_task(&mut self, now: Timestamp, task: TaskId) {
+        self.end_pause(task);
         self.cancel_checks(task);
         let Some(entry) = self.tasks.get_mut(&task) else { return };
         entry.phase = TaskPhase::Stopping;
@@ -299,7 +300,10 @@ impl AgentCore {
                     self.start_queue.mark_started();
                     self.record_primary_restarts(task);
                     self.inherit_layer(&assignment);
-                    self.tasks.entry(task).and_modify(|entry| entry.is_start_pending = true);
+                    self.tasks.entry(task).and_modify(|entry| {
+                        entry.is_start_pending = true;
+                        entry.status.settings_version = assignment.settings_version;
+                    });
                     self.operations.push(Operation::Start(assignment, files));
                     self.advance_status(task, status(TaskState::Starting, now));
                 }

@@ -99,6 +99,10 @@ pub enum Operation {
     Adopt(Arc<Assignment>),
     /// Update the ports that are forwarded to a running task.
     SetPorts(Arc<Assignment>),
+    /// Give a running container the assignment's cgroup limits and networks.
+    ApplySettings(Arc<Assignment>),
+    /// End an operator's pause of the container.
+    Unpause(TaskId),
     /// Send the stop signal of the spec, or else of the image, or else SIGTERM.
     Stop(Arc<Assignment>),
     Kill(TaskId),

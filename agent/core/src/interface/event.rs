@@ -92,6 +92,18 @@ pub enum Event {
         pid: u32,
         listeners: Listeners,
     },
+    /// The result of [`Operation::ApplySettings`], with the settings version of its assignment.
+    SettingsApplied {
+        task: TaskId,
+        version: u64,
+        result: Result<(), String>,
+    },
+    /// The container whose init process has this PID was paused or unpaused, or was found paused.
+    PauseChanged {
+        task: TaskId,
+        pid: u32,
+        is_paused: bool,
+    },
     RestartRequested {
         task: TaskId,
     },

@@ -124,7 +124,12 @@ impl NodeNetwork {
 
     /// Blocks a task's outgoing connections except on its overlay networks. Its published ports keep working.
     pub fn confine_to_overlays(&self, name: &str) -> Result<(), TaskError> {
-        self.state.lock().confine_to_overlays(name)
+        self.set_confined(name, true)
+    }
+
+    /// Applies or undoes [`Self::confine_to_overlays`].
+    pub fn set_confined(&self, name: &str, is_confined: bool) -> Result<(), TaskError> {
+        self.state.lock().set_confined(name, is_confined)
     }
 
     /// Returns a duplicate of an attached task's namespace descriptor.

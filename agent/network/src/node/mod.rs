@@ -18,6 +18,7 @@ mod host_programs;
 pub(crate) mod kernel_features;
 pub(crate) mod kernel_probe;
 mod kernel_state;
+mod leave_overlays;
 mod mesh;
 mod netns_pool;
 mod network;

@@ -306,6 +306,21 @@ fn configure_netns(socket: &mut Socket, ifindex: u32) -> Result<(), NetlinkError
     socket.execute(batch)
 }
 
+/// Returns the addresses and default routes to a task's gateway interface. `socket` is in the task's namespace.
+pub fn restore_gateway(
+    socket: &mut Socket,
+    address: Ipv4Addr,
+    ipv6: Option<Ipv6Net>,
+) -> Result<(), NetlinkError> {
+    // The repair loop recreates a missing interface.
+    let Some((interface, _)) = veth_indexes(socket)? else { return Ok(()) };
+    let mut batch = Batch::new();
+    Address { interface, address: IpNet::from(IpAddr::V4(address)) }.add(&mut batch);
+    add_default_route(&mut batch, interface, NEXT_HOP);
+    socket.execute(batch)?;
+    ipv6.map_or(Ok(()), |subnet| add_ipv6(socket, interface, address, subnet))
+}
+
 /// Adds a default route through `next_hop`, with its neighbour entry.
 fn add_default_route(batch: &mut Batch, interface: u32, next_hop: IpAddr) {
     Neighbour { interface, address: next_hop, mac: NODE_END_MAC }.set(batch);

@@ -140,11 +140,13 @@ impl NetworkState {
         copy.map_err(|source| TaskError::Namespace { name: name.to_owned(), source })
     }
 
-    pub fn confine_to_overlays(&mut self, name: &str) -> Result<(), TaskError> {
+    pub fn set_confined(&mut self, name: &str, is_confined: bool) -> Result<(), TaskError> {
         let address = self.address_of(name)?;
-        if self.tables.confined_tasks.insert(address) {
+        let confined = &mut self.tables.confined_tasks;
+        let has_changed = if is_confined { confined.insert(address) } else { confined.remove(&address) };
+        if has_changed {
             let mut changes = SetChanges::default();
-            changes.update_member(CONFINED_SET, address, false, true);
+            changes.update_member(CONFINED_SET, address, !is_confined, is_confined);
             self.commit(&changes).map_err(task_error(name))?;
         }
         Ok(())

@@ -74,6 +74,13 @@ impl Balancer {
         self.apply(&services).map(drop)
     }
 
+    /// Removes the services outside `subnets`.
+    pub fn retain_services(&mut self, subnets: &[Ipv4Net]) -> Result<(), NetlinkError> {
+        let others = self.services.keys().filter(|address| !subnets.iter().any(|it| it.contains(*address)));
+        let changes: ServiceChanges<'_> = others.map(|&address| (address, None)).collect();
+        self.apply(&changes).map(drop)
+    }
+
     /// Updates the services, deletes the UDP flows to their removed backends, and returns those backends.
     pub fn apply(&mut self, services: &ServiceChanges<'_>) -> Result<BTreeSet<Ipv4Addr>, NetlinkError> {
         let (mut changes, mut removed) = (SetChanges::default(), BTreeMap::new());

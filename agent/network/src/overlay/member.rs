@@ -21,7 +21,7 @@ pub struct OverlayMember {
     pub(super) balancer: Balancer,
     /// The interface index of the task's bridge port in each overlay network, by the network's numeric ID.
     pub(super) bridge_ports: BTreeMap<u16, u32>,
-    primary_network: Option<PrimaryNetwork>,
+    pub(super) primary_network: Option<PrimaryNetwork>,
 }
 
 impl OverlayMember {

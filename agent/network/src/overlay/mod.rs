@@ -19,6 +19,7 @@ pub use desired::Overlay;
 pub use dns_sockets::DnsSockets;
 pub use member::OverlayMember;
 pub use networks::Overlays;
-pub use primary::Uplink;
+pub use primary::{Uplink, remove_primary_tables};
 pub use report::OverlayReport;
+pub use segment::overlay_address;
 pub use underlay::{MIN_IPV6_MTU, Underlay, VxlanParams};

@@ -220,6 +220,21 @@ impl Overlays {
         member.set_primary(PrimaryNetwork { uplink, address, gateway, ipv6_subnet })
     }
 
+    /// Unregisters a task from all networks except `numbers`. The caller must delete the interfaces. Returns whether the
+    /// task had a primary network with another address than `primary`.
+    pub fn retain(
+        &mut self,
+        task: &str,
+        numbers: &[u16],
+        primary: Option<Ipv4Addr>,
+    ) -> Result<bool, NetlinkError> {
+        let Some(member) = self.members.get_mut(task) else { return Ok(false) };
+        member.bridge_ports.retain(|number, _| numbers.contains(number));
+        let subnet = |number| Some(self.segments.get(number)?.overlay.as_ref()?.subnet);
+        member.balancer.retain_services(&numbers.iter().filter_map(subnet).collect::<Vec<_>>())?;
+        Ok(member.primary_network.take_if(|it| Some(it.address) != primary).is_some())
+    }
+
     /// Unregisters a task and returns its interfaces, which the caller must delete.
     pub fn leave(&mut self, task: &str) -> Option<RemovedMember> {
         let member = self.members.remove(task)?;

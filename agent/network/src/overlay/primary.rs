@@ -166,6 +166,16 @@ impl PrimaryNetwork {
     }
 }
 
+/// Removes the tables of a primary network. `netfilter` belongs to the task's namespace.
+pub fn remove_primary_tables(netfilter: &mut Socket, uplink: &Uplink) -> Result<(), NetlinkError> {
+    let mut transaction = Transaction::new();
+    transaction.remove_table(Family::Inet, PRIMARY_TABLE);
+    if uplink.egress_hook {
+        transaction.remove_table(Family::Netdev, PRIMARY_TABLE);
+    }
+    transaction.commit(netfilter)
+}
+
 fn table(family: Family, chains: Vec<Chain>) -> Table {
     Table {
         family,

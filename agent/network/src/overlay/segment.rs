@@ -60,6 +60,13 @@ pub fn task_mac(address: Ipv4Addr) -> Mac {
     [0x02, 0x42, a, b, c, d]
 }
 
+/// Returns the task's address on the network that `link` leads to, or `None` for any other interface of the task.
+pub fn overlay_address(link: &Link) -> Option<Ipv4Addr> {
+    let mac = link.mac.filter(|_| link.peer.is_some() && link.name.starts_with("eth"))?;
+    let [_, _, a, b, c, d] = mac;
+    Some(Ipv4Addr::new(a, b, c, d)).filter(|address| task_mac(*address) == mac)
+}
+
 impl OverlaySegment {
     /// Creates the network's namespace, bridge and tunnel. The tunnel sends from the namespace of `route`.
     pub fn create(route: &mut Socket, vxlan: Vxlan, mac: Mac, mtu: u16) -> Result<Self, OverlayError> {

@@ -130,6 +130,8 @@ fn start_container(
     let unprepared = "internal error: the task was started before its image and container spec were prepared";
     let mut spec = prepared.ok_or_else(|| StartFailure::Failed(unprepared.to_owned()))?;
     spec.lease = lease;
+    // The limits of a standalone container may have changed since it was prepared.
+    spec.resources = crate::container::runtime_resources(assignment);
     let container = &assignment.spec.container;
     spec.etc_files.resolv_conf = Some(match assignment.networks.is_empty() || container.host_network {
         true => resolv_conf(container),

@@ -127,15 +127,7 @@ impl Command for UpdateService {
         check_version(service, version)?;
         admission.pin_file_versions(&mut spec)?;
         admission.drop_implied_privilege_option(&mut spec);
-        if spec.name != service.spec.name {
-            return Err(ApiError::Invalid(SpecError::Invalid {
-                field: "name",
-                reason: format!(
-                    "cannot rename service {:?}; create a new service instead",
-                    service.spec.name
-                ),
-            }));
-        }
+        admission.check_rename(&service.spec, &spec)?;
         check_schedule(&spec, admission.now)?;
         if discriminant(&spec.mode) != discriminant(&service.spec.mode) {
             return Err(ApiError::Invalid(SpecError::Invalid {
@@ -153,7 +145,8 @@ impl Command for UpdateService {
         admission.check_spec_limits(&spec, Some(&service.spec))?;
         admission.check_host_ports(&spec, Some(service))?;
         let ports = admission.check_and_assign_ports(&spec, service)?;
-        let replaces = replaces_tasks(service, &spec, &ports);
+        let is_live_change = admission.store.changes_live(&service.spec, &spec);
+        let replaces = replaces_tasks(service, &spec, &ports, is_live_change);
         let reaches_nodes = replaces || changes_ports(&service.spec, &spec);
         let is_metadata_only = !reaches_nodes && is_metadata_revision(service, &spec);
         let is_access_only = !reaches_nodes && is_access_revision(service, &spec);
@@ -216,6 +209,23 @@ impl Command for RemoveService {
 }
 
 impl Admission<'_> {
+    /// Only a standalone container can be renamed, and only if no sidecar refers to its name.
+    fn check_rename(&self, current: &ServiceSpec, spec: &ServiceSpec) -> Result<(), ApiError> {
+        if spec.name == current.name {
+            return Ok(());
+        }
+        if !self.store.changes_live(current, spec) {
+            return Err(ApiError::Invalid(SpecError::Invalid {
+                field: "name",
+                reason: format!("cannot rename service {:?}; create a new service instead", current.name),
+            }));
+        }
+        if let Some(holder) = self.store.service_by_name(&spec.name) {
+            return Err(name_taken_error(&spec.name, &format!("service {}", holder.id)));
+        }
+        check_has_no_sidecars(self.store, &current.name, "rename")
+    }
+
     /// Checks the objects that the new spec of `service` refers to or shares, and returns the service's ports.
     pub(super) fn check_and_assign_ports(
         &self,
@@ -231,7 +241,7 @@ impl Admission<'_> {
     }
 
     fn assign_ports(&self, spec: &ServiceSpec, current: Option<&Service>) -> Result<Vec<PortSpec>, ApiError> {
-        if spec.is_stopped_container() {
+        if spec.is_stopped_container() || spec.is_held() {
             return Ok(Vec::new());
         }
         let ports =
@@ -430,11 +440,11 @@ fn used_files(spec: &ServiceSpec) -> Vec<(FileKind, String)> {
 }
 
 /// Whether the change needs new tasks: it affects the task spec, host-mode ports, or the need for write leases.
-fn replaces_tasks(service: &Service, spec: &ServiceSpec, ports: &[PortSpec]) -> bool {
+fn replaces_tasks(service: &Service, spec: &ServiceSpec, ports: &[PortSpec], is_live_change: bool) -> bool {
     let host = |ports: &[PortSpec]| -> BTreeSet<PortSpec> {
         ports.iter().filter(|port| port.mode == PortMode::Host).cloned().collect()
     };
-    spec.task != service.spec.task
+    spec.task != service.spec.task && !is_live_change
         || host(ports) != host(&service.ports)
         || spec.is_fenced() != service.spec.is_fenced()
 }

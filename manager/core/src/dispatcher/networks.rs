@@ -135,6 +135,12 @@ impl NetworkDispatcher {
         self.mark_row(network, NetworkRow::Service(service));
     }
 
+    pub fn mark_endpoints(&mut self, task: &Task) {
+        for (network, address) in &task.networks {
+            self.mark_row(*network, NetworkRow::Endpoint(*address));
+        }
+    }
+
     pub fn add_removed_service(&mut self, service: &Service, store: &Store) {
         for network in service.revisions.values().flat_map(|spec| store.networks_of(spec)) {
             self.removed_services.entry(network.id).or_default().insert(service.id);

@@ -17,7 +17,7 @@ pub(crate) struct ObservedTask {
     pub since: Timestamp,
     /// The start time that the agent reported, or else the time when this leader first saw the task running.
     pub running_since: Option<Timestamp>,
-    /// The time of the last change of the task's health state, by the leader's clock.
+    /// The time of the last change of the task's health state or pause, by the leader's clock.
     pub health_since: Timestamp,
     /// The last exit of the task's container, if that was a failure and the container is restarted in place.
     pub crash: Option<Crash>,
@@ -96,6 +96,10 @@ impl TaskObservations {
         self.tasks.get(&task).is_some_and(|observed| observed.status.health == Some(HealthState::Unhealthy))
     }
 
+    pub fn is_paused(&self, task: TaskId) -> bool {
+        self.tasks.get(&task).is_some_and(|observed| observed.status.is_paused)
+    }
+
     /// Whether the task waits for a required port. See [`TaskStatus::awaits_ports`].
     pub fn awaits_ports(&self, task: TaskId) -> bool {
         self.tasks.get(&task).is_some_and(|observed| observed.status.awaits_ports())
@@ -131,7 +135,7 @@ impl TaskObservations {
         if restarted {
             known.crash = Crash::from_status(&status, ran, since, known.crash);
         }
-        if status.health != known.status.health {
+        if (status.health, status.is_paused) != (known.status.health, known.status.is_paused) {
             known.health_since = now;
         }
         known.status = status;

@@ -219,6 +219,7 @@ impl ProblemSet {
             SlotCause::OutOfMemory { .. }
             | SlotCause::Failed(_)
             | SlotCause::Unhealthy(_)
+            | SlotCause::ContainerPaused
             | SlotCause::Rejected { .. }
             | SlotCause::Unschedulable(_)
             | SlotCause::NodeDown

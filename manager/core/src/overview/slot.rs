@@ -31,6 +31,8 @@ pub(super) enum SlotCause {
     Failed(String),
     /// The task fails its health check but keeps running.
     Unhealthy(String),
+    /// An operator has paused the task's container.
+    ContainerPaused,
     /// The node could not prepare the task.
     Rejected {
         reason: String,
@@ -360,6 +362,10 @@ impl<'a> SlotAssessor<'a> {
             // The agent was restarting when this manager became the leader.
             NodeState::Ready if !fleet.has_reported(node) => return (SlotState::Waiting, None),
             NodeState::Ready => {}
+        }
+        if let Some(paused) = self.view.observed.tasks.get(task.id).filter(|it| it.status.is_paused) {
+            let finding = SlotFinding::new(SlotCause::ContainerPaused, paused.health_since);
+            return (SlotState::Failing, Some(finding));
         }
         let finding = self.unhealthy_finding(task).or_else(|| self.last_crash(task));
         if let Some(finding) = finding.or_else(|| self.last_failure(tasks, task.revision)) {

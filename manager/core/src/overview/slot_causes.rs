@@ -49,6 +49,7 @@ impl SlotProblem {
             SlotCause::Unhealthy(reason) => {
                 format!("{who} {} running but unhealthy: {reason}", form("is", "are"))
             }
+            SlotCause::ContainerPaused => format!("{who} {} paused", form("is", "are")),
             SlotCause::Rejected { reason, .. } => format!("{who} cannot start: {reason}{end}"),
             SlotCause::Unschedulable(reason) => {
                 format!("{who} {} not running: {}", form("is", "are"), reason.message)
@@ -99,6 +100,7 @@ impl SlotProblem {
             | SlotCause::Exited
             | SlotCause::Paused(_) => true,
             SlotCause::Unschedulable(_)
+            | SlotCause::ContainerPaused
             | SlotCause::NodeDown
             | SlotCause::Unknown
             | SlotCause::NoReadyTask { .. }
@@ -127,6 +129,8 @@ impl SlotProblem {
                 let again = Remedy::on_any_host(update("--force".to_owned())).with_caution(RETRY_CAUTION);
                 return commands.into_iter().map(Remedy::on_any_host).chain([again]).collect();
             }
+            SlotCause::ContainerPaused => commands
+                .extend(self.slots.first().map(|slot| format!("swarmctl docker unpause {name}.{slot}"))),
             SlotCause::Exited => commands
                 .extend([format!("swarmctl service logs --tail 50 {name}"), update("--force".to_owned())]),
             SlotCause::Failed(_) if self.finding.restarts_exhausted => {

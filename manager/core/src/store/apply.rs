@@ -6,6 +6,7 @@ mod clock;
 mod cluster;
 mod data;
 mod files;
+mod live_settings;
 mod moves;
 mod networks;
 mod nodes;

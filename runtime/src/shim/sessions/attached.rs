@@ -98,6 +98,8 @@ impl AttachSession {
                 | Request::Lease(_)
                 | Request::Pause(_)
                 | Request::Resume
+                | Request::Hold(_)
+                | Request::CheckHeld
                 | Request::Relay(_),
             ) => {
                 self.client.reject("internal error: the container's supervisor process received an invalid request in an attach session".to_owned());

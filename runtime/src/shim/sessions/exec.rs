@@ -163,6 +163,8 @@ impl ExecSession {
                 | Request::Lease(_)
                 | Request::Pause(_)
                 | Request::Resume
+                | Request::Hold(_)
+                | Request::CheckHeld
                 | Request::Relay(_),
             ) => {
                 client.reject("internal error: the container's supervisor process received an invalid request in an exec session".to_owned());

@@ -43,6 +43,7 @@ fn render_task_row(look: &RenderContext<'_>, stack: &str, task: &v1::Task) -> Ma
 
 fn css_class(task: &v1::Task, status: &v1::TaskStatus) -> &'static str {
     match status.state() {
+        _ if status.is_paused => "wait",
         TaskState::Running if status.health() == HealthState::Unhealthy => "bad",
         TaskState::Running | TaskState::Complete => "",
         TaskState::Failed | TaskState::Rejected | TaskState::Orphaned => "bad",
@@ -55,6 +56,7 @@ fn css_class(task: &v1::Task, status: &v1::TaskStatus) -> &'static str {
 fn state_label(task: &v1::Task, status: &v1::TaskStatus) -> String {
     let state = status.state().as_str_name().trim_start_matches("TASK_STATE_").to_lowercase();
     let health = match status.health() {
+        _ if status.is_paused => ", paused",
         HealthState::Starting => ", not healthy yet",
         HealthState::Unhealthy => ", unhealthy",
         HealthState::Unspecified | HealthState::Healthy => "",

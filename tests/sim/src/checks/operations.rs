@@ -37,6 +37,8 @@ impl World {
             | Operation::RemoveFilesWith { .. }
             | Operation::CancelPrepare(_)
             | Operation::SetPorts(_)
+            | Operation::ApplySettings(_)
+            | Operation::Unpause(_)
             | Operation::Probe { .. }
             | Operation::FindListeners { .. }
             | Operation::CancelProbe { .. }

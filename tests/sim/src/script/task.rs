@@ -95,6 +95,8 @@ pub fn removed_status(at: Timestamp) -> TaskStatus {
         denied_registry: None,
         is_unstartable: false,
         ports: None,
+        is_paused: false,
+        settings_version: 0,
         restarts: None,
     }
 }

@@ -15,6 +15,7 @@ mod image_pulls;
 mod jobs;
 mod leadership;
 mod lifecycle;
+mod live_settings;
 mod machines;
 mod members;
 mod networks;

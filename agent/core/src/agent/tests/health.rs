@@ -17,7 +17,7 @@ fn while_starting(scenario: &str) {
 }
 
 /// Runs `scenario` with a healthy task. Its check interval is 10 s, and its first periodic check is due after 1.25 s.
-fn with_healthy_task(scenario: &str) {
+pub(super) fn with_healthy_task(scenario: &str) {
     connected(&format!(
         "
         > heartbeat 60000

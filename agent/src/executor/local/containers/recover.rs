@@ -76,6 +76,7 @@ pub fn recover(containers: &Arc<Containers>) -> Result<RecoveredState, OpenLocal
                         local.apply_assignment(&record.assignment, &containers.node.config);
                     }
                 });
+                crate::executor::local::live_changes::recover_pause(node, task, &container);
                 containers.log_forwarding.mark_running(task);
                 node.task_tracker.spawn(watch_exit(Arc::clone(containers), task, container));
                 FoundContainer::Running { pid: pid.cast_unsigned(), since: process_start_time(pid) }

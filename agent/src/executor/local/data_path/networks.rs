@@ -18,7 +18,7 @@ use swarm_network::{DnsSockets, NodeNetwork, Overlay};
 use swarm_runtime::Container;
 
 use super::{DataPath, encryption};
-use crate::container::{self, has_ndots, resolv_conf};
+use crate::container::{self, embedded_dns_resolv_conf, has_ndots, resolv_conf};
 use crate::docker_socket;
 use crate::executor::local::tasks::{NetworkMembership, container_name};
 use crate::name_server::{self, Forwarding, NameServer, TaskConfig, TaskSockets};
@@ -183,11 +183,15 @@ pub fn attach(network: &NodeNetwork, assignment: &Assignment) -> Result<OwnedFd,
         network.attach(&name, assignment.address)
     };
     let netns = netns.map_err(|error| chain(&error))?;
-    allow_host_gateway(network, assignment)?;
+    set_gateway_access(network, assignment)?;
     Ok(netns)
 }
 
-fn allow_host_gateway(network: &NodeNetwork, assignment: &Assignment) -> Result<(), String> {
+fn set_gateway_access(network: &NodeNetwork, assignment: &Assignment) -> Result<(), String> {
+    if assignment.networks.is_empty() {
+        let is_confined = !assignment.is_on_bridge();
+        network.set_confined(&container_name(assignment), is_confined).map_err(|error| chain(&error))?;
+    }
     if assignment.spec.container.hosts.iter().any(|(_, address)| address == ContainerSpec::HOST_GATEWAY) {
         network.allow_host_access(&container_name(assignment)).map_err(|error| chain(&error))?;
     }
@@ -240,12 +244,16 @@ pub fn join_networks(
     network: &NodeNetwork,
     assignment: &Assignment,
 ) -> Result<Vec<OwnedFd>, String> {
-    if assignment.networks.is_empty() {
+    // A standalone container may be connected later, when its shim can no longer take the DNS sockets.
+    if assignment.networks.is_empty() && !assignment.is_standalone() {
         return Ok(Vec::new());
     }
     let sockets = network.open_dns_sockets(&container_name(assignment)).map_err(|error| chain(&error))?;
     let copies = sockets.try_clone().map_err(|error| error.to_string())?;
-    let namespaces = join_overlays(data_path, network, assignment, sockets)?;
+    let namespaces = match assignment.networks.is_empty() {
+        true => Vec::new(),
+        false => join_overlays(data_path, network, assignment, sockets)?,
+    };
     let sockets: [OwnedFd; 2] = [copies.udp.into(), copies.tcp.into()];
     Ok(sockets.into_iter().chain(namespaces).collect())
 }
@@ -257,7 +265,7 @@ fn join_overlays(
     sockets: DnsSockets,
 ) -> Result<Vec<OwnedFd>, String> {
     let name = container_name(assignment);
-    let (mut namespaces, mut is_internal) = (Vec::new(), true);
+    let (mut namespaces, mut is_internal) = (Vec::new(), !assignment.is_on_bridge());
     let spec = &assignment.spec.container;
     let tables = ordered_networks(data_path, network, assignment, spec.primary_network.as_deref())?;
     for (_, address, table) in &tables {
@@ -269,9 +277,7 @@ fn join_overlays(
         }
         is_internal &= table.internal;
     }
-    if is_internal {
-        network.confine_to_overlays(&name).map_err(|error| chain(&error))?;
-    }
+    network.set_confined(&name, is_internal).map_err(|error| chain(&error))?;
     let forwarding = match (spec.dns.is_empty(), is_internal) {
         (true, true) => Forwarding::Disabled,
         (true, false) => Forwarding::NodeServers,
@@ -308,10 +314,21 @@ pub(super) fn adopt(
     assignment: &Assignment,
     container: &Container,
 ) -> Result<(), String> {
-    allow_host_gateway(network, assignment)?;
+    set_gateway_access(network, assignment)?;
     if assignment.networks.is_empty() {
         return Ok(());
     }
+    let (sockets, namespaces) = retained_files(container)?;
+    for namespace in namespaces {
+        network.adopt_overlay(namespace).map_err(|error| chain(&error))?;
+    }
+    let membership = NetworkMembership::Adopted { assignment: Arc::new(assignment.clone()), sockets };
+    data_path.node.tasks.upsert(assignment.task, |local| local.membership = Some(membership));
+    Ok(())
+}
+
+/// Returns the DNS sockets and the networks' namespaces that a container's shim holds.
+fn retained_files(container: &Container) -> Result<(DnsSockets, Vec<OwnedFd>), String> {
     let mut kept = container
         .retained_fds()
         .map_err(|error| {
@@ -326,13 +343,60 @@ pub(super) fn adopt(
                 .to_owned(),
         );
     };
-    for namespace in kept {
-        network.adopt_overlay(namespace).map_err(|error| chain(&error))?;
+    Ok((DnsSockets { udp: udp.into(), tcp: tcp.into() }, kept.collect()))
+}
+
+/// Gives a running container exactly the networks of its assignment. Traffic on the unchanged networks continues.
+pub fn reconnect(
+    data_path: &DataPath,
+    network: &NodeNetwork,
+    assignment: &Assignment,
+    container: &Container,
+) -> Result<(), String> {
+    if !assignment.has_own_network() {
+        return Ok(());
     }
-    let sockets = DnsSockets { udp: udp.into(), tcp: tcp.into() };
-    let membership = NetworkMembership::Adopted { assignment: Arc::new(assignment.clone()), sockets };
-    data_path.node.tasks.upsert(assignment.task, |local| local.membership = Some(membership));
-    Ok(())
+    set_gateway_access(network, assignment)?;
+    let has_joined =
+        data_path.node.tasks.with_task(assignment.task, |it| it.membership.is_some()) == Some(true);
+    if assignment.networks.is_empty() && !has_joined {
+        return Ok(());
+    }
+    let (sockets, _) =
+        retained_files(container).map_err(|error| format!("{error}; restart the container"))?;
+    let spec = &assignment.spec.container;
+    let tables = ordered_networks(data_path, network, assignment, spec.primary_network.as_deref())?;
+    let kept: Vec<_> = tables.iter().map(|(_, address, table)| (table.number, *address)).collect();
+    let first = kept.first().map(|(_, address)| *address);
+    let primary = first.filter(|_| spec.primary_network.is_some());
+    network.retain_overlays(&container_name(assignment), &kept, primary).map_err(|error| chain(&error))?;
+    join_overlays(data_path, network, assignment, sockets)?;
+    serve_dns(data_path, assignment.task);
+    flush_dns(data_path);
+    update_etc_files(assignment, container, first.unwrap_or(assignment.address))
+        .map_err(|error| format!("cannot update the container's files in /etc: {error}"))
+}
+
+/// Switches the name server, and gives the host name `address` if the container lost the former address. Otherwise the
+/// files stay as they are, because the container may have edited them.
+fn update_etc_files(
+    assignment: &Assignment,
+    container: &Container,
+    address: Ipv4Addr,
+) -> std::io::Result<()> {
+    let (spec, needs_embedded) = (&assignment.spec.container, !assignment.networks.is_empty());
+    container.edit_etc_file("resolv.conf", |text| {
+        let generate = if needs_embedded { embedded_dns_resolv_conf } else { resolv_conf };
+        (text.contains("nameserver 127.0.0.11") != needs_embedded).then(|| generate(spec))
+    })?;
+    container.edit_etc_file("hosts", |text| {
+        let suffix = format!("\t{}", spec.hostname.as_ref()?);
+        let former: Ipv4Addr =
+            text.lines().rev().find_map(|line| line.strip_suffix(&suffix)?.parse().ok())?;
+        let is_kept =
+            former == assignment.address || assignment.networks.values().any(|it| it.address == former);
+        (!is_kept).then(|| text.replace(&format!("{former}{suffix}\n"), &format!("{address}{suffix}\n")))
+    })
 }
 
 /// Rejoins adopted tasks to their networks, which does not affect their traffic, and starts serving their DNS queries.

@@ -1,5 +1,5 @@
 //! Determines which tasks serve traffic: those that should run, were reported as running, and are on a host that is not
-//! lost, regardless of its agent's state.
+//! lost, regardless of its agent's state. A paused task serves nothing.
 //!
 //! These tasks count as running and are backends in the mesh. An unhealthy task is only a last resort until it exits. A
 //! task that waits for a required port is a last resort too, and does not count as running. Starting and stopping
@@ -84,7 +84,8 @@ impl Dispatcher {
             None => self.presumes_running && observed.fleet.state(node) == NodeState::Unknown,
             state => state == Some(TaskState::Running),
         };
-        let serves = is_running || observed.tasks.awaits_ports(task.id);
+        let serves =
+            (is_running || observed.tasks.awaits_ports(task.id)) && !observed.tasks.is_paused(task.id);
         (serves && observed.fleet.may_serve(node)).then_some(Backend {
             service: task.service,
             address: task.address?,
@@ -168,7 +169,7 @@ impl Dispatcher {
 
 fn as_fallback_backend(observed: &ObservedState, task: &Task) -> Option<FallbackBackend> {
     task.node.filter(|node| task.outcome.is_none() && observed.fleet.may_serve(*node))?;
-    let status = &observed.tasks.get(task.id)?.status;
+    let status = &observed.tasks.get(task.id).filter(|it| !it.status.is_paused)?.status;
     let is_starting = status.state == TaskState::Starting
         && status.pid.is_some()
         && !observed.tasks.awaits_restart(task.id);

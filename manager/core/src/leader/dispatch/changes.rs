@@ -104,7 +104,13 @@ impl Dispatcher {
                 || pre_update_ports(before) != pre_update_ports(service)
                 || before.spec.readiness != service.spec.readiness
                 || before.revision != service.revision && before.spec.keeps_identity()
+                || before.version != service.version && service.spec.is_standalone()
         };
+        if before.is_some_and(|before| before.spec.is_standalone()) {
+            // The name and the live settings change within a revision.
+            self.assignments.forget_service(id);
+            store.tasks_of_service(id).for_each(|task| self.networks.mark_endpoints(task));
+        }
         if before.is_some_and(reaches_tasks) {
             for task in store.tasks_of_service(id) {
                 self.mark_assignment(task.id, store);
@@ -114,7 +120,8 @@ impl Dispatcher {
             let networks = service.spec.task.container.networks.clone();
             let spec = &service.spec;
             let replica = (spec.keeps_address(), service.replica_addresses.clone());
-            (networks, spec.endpoint_mode, spec.session_affinity, service.addresses.clone(), replica)
+            let names = (spec.name.clone(), networks);
+            (names, spec.endpoint_mode, spec.session_affinity, service.addresses.clone(), replica)
         };
         if before.is_none_or(|before| network_inputs(before) != network_inputs(service)) {
             self.mark_service_networks(service, store);

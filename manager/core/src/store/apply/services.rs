@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use swarm_model::{PortSpec, Service, ServiceId, UpdateStatus};
 
+use super::live_settings::amend_revisions;
+use super::tasks::combine_changes;
 use super::{ApplyError, EntryStamp, Result, StoreChange, check_version};
 use crate::store::action::ServiceUpdate;
 use crate::store::indexes::ingress_ports;
@@ -54,6 +56,10 @@ impl Store {
         let id = update.service;
         let current = self.service(id).ok_or(ApplyError::NotFound("service"))?;
         check_version(update.base, current.version)?;
+        let is_live_change = self.changes_live(&current.spec, &update.spec);
+        if is_live_change && self.service_by_name(&update.spec.name).is_some_and(|holder| holder.id != id) {
+            return Err(ApplyError::NameTaken(update.spec.name.clone()));
+        }
         self.check_ports(id, &update.ports)?;
         self.check_mounts(&update.spec)?;
         self.check_static_addresses(id, &update.spec)?;
@@ -63,6 +69,9 @@ impl Store {
         let mut service = before.clone();
         self.indexes.remove_service(&service);
         let changed = Arc::make_mut(&mut service);
+        if is_live_change {
+            amend_revisions(changed, &update.spec);
+        }
         changed.version = stamp.index;
         changed.updated_at = stamp.at;
         let overwrites_revision = update.revision == before.revision && self.state_format() >= 14;
@@ -97,7 +106,8 @@ impl Store {
         self.tables.services.put(ServiceRecord { service, removed: false });
         self.assign_data_owners(stamp.index, id);
         self.reserve_replica_addresses(id);
-        Ok(StoreChange::Service { service: id, before: Some(before) })
+        let tasks = if is_live_change { self.update_task_networks(stamp, id) } else { Vec::new() };
+        Ok(combine_changes(tasks, StoreChange::Service { service: id, before: Some(before) }))
     }
 
     pub(super) fn scale_service(

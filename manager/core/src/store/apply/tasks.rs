@@ -201,7 +201,7 @@ impl Store {
     }
 }
 
-fn combine_changes(mut changes: Vec<StoreChange>, last: StoreChange) -> StoreChange {
+pub(super) fn combine_changes(mut changes: Vec<StoreChange>, last: StoreChange) -> StoreChange {
     if changes.is_empty() {
         return last;
     }
@@ -236,6 +236,7 @@ mod tests {
             data: [].into(),
             addresses: [].into(),
             replica_addresses: [].into(),
+            replaced_spec: None,
         };
         let task = |slot: u16| {
             let offset = Cluster::FIRST_TASK_OFFSET + slot;

@@ -86,6 +86,10 @@ pub(super) fn show_operation(operation: &Operation) -> String {
         Operation::CancelPrepare(task) => format!("cancel {}", name(*task)),
         Operation::Start(assignment, _) => format!("start {}", name(assignment.task)),
         Operation::FindListeners { assignment, .. } => format!("find listeners of {}", name(assignment.task)),
+        Operation::ApplySettings(it) => {
+            format!("apply settings {} to {}", it.settings_version, name(it.task))
+        }
+        Operation::Unpause(task) => format!("unpause {}", name(*task)),
         Operation::SetPorts(assignment) => format!("set ports of {}", name(assignment.task)),
         Operation::Stop(assignment) => format!("stop {}", name(assignment.task)),
         Operation::Probe { assignment, kind, .. } => {
@@ -163,6 +167,12 @@ pub(super) fn show_statuses(statuses: &[(TaskId, TaskStatus)]) -> String {
         write!(text, " {}={}", name(*task), status.state).unwrap();
         if let Some(health) = status.health {
             write!(text, ",{}", health.name()).unwrap();
+        }
+        if status.is_paused {
+            text.push_str(",paused");
+        }
+        if status.settings_version > 0 {
+            write!(text, ",settings-{}", status.settings_version).unwrap();
         }
         if let Some(registry) = &status.denied_registry {
             write!(text, ",denied-by-{registry}").unwrap();

@@ -68,6 +68,9 @@ pub(super) fn parse_event(session: SessionId, words: &[&str]) -> Event {
             let listeners = crate::Listeners { reachable_ports: [80].into(), loopback_ports: [].into() };
             Event::ListenersFound { task: task(t), pid: 7, listeners }
         }
+        ["paused", t] => Event::PauseChanged { task: task(t), pid: 7, is_paused: true },
+        ["unpaused", t] => Event::PauseChanged { task: task(t), pid: 7, is_paused: false },
+        ["applied", t, version, error @ ..] => applied_event(t, version, &error.join(" ")),
         ["passed", t, kind] => probe_event(t, kind, true, ""),
         ["failed", t, kind, output @ ..] => probe_event(t, kind, false, &output.join(" ")),
         ["exited", t, code] => Event::Exited { task: task(t), exit: exit(code) },
@@ -186,4 +189,9 @@ pub(super) fn exit(code: &str) -> Exit {
 
 fn seconds(text: &str) -> Duration {
     Duration::from_secs(text.parse().unwrap())
+}
+
+fn applied_event(name: &str, version: &str, error: &str) -> Event {
+    let result = if error.is_empty() { Ok(()) } else { Err(error.to_owned()) };
+    Event::SettingsApplied { task: task(name), version: version.parse().unwrap(), result }
 }

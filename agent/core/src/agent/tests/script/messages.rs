@@ -53,6 +53,9 @@ pub(super) fn assignments(base: Option<&str>, to: &str, words: &[&str]) -> Manag
         match port {
             None => {}
             Some(kind) if kind.ends_with("service") => configure_service(&mut assignment, kind),
+            Some(kind) if kind.starts_with("settings-") => {
+                assignment.settings_version = kind[9..].parse().unwrap()
+            }
             Some("data") => assignment.keeps_data = true,
             Some(service @ ("volume-of-1" | "volume-of-2")) => {
                 assignment.service = ServiceId::from_u128(if service.ends_with('1') { 1 } else { 2 });

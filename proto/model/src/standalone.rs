@@ -1,0 +1,64 @@
+//! The services that `docker run` creates, and the settings that change without a new task.
+//!
+//! These *live settings* are not versioned: the store copies them into every revision, so all revisions still produce the
+//! same tasks, and the agent applies them to the running container.
+
+use crate::{Assignment, ContainerSpec, Limits, STANDALONE_LABEL, ServiceMode, ServiceSpec, Stack};
+
+/// The service label for Docker's `bridge` network, which stands for the gateway network. Without the label, a container
+/// is on `bridge` only if it has no other network.
+pub const BRIDGE_LABEL: &str = "swarm.docker-bridge";
+pub const BRIDGE_CONNECTED: &str = "connected";
+pub const BRIDGE_DISCONNECTED: &str = "disconnected";
+/// The first state format with live settings.
+pub const LIVE_SETTINGS_FORMAT: u32 = 14;
+
+/// Whether a container is on `bridge`, given the value of [`BRIDGE_LABEL`].
+pub fn is_on_bridge(label: Option<&String>, has_networks: bool) -> bool {
+    label.map_or(!has_networks, |value| value == BRIDGE_CONNECTED)
+}
+
+impl ServiceSpec {
+    pub fn is_standalone(&self) -> bool {
+        self.labels.contains_key(STANDALONE_LABEL)
+            && !self.labels.contains_key(Stack::LABEL)
+            && self.mode == (ServiceMode::Replicated { replicas: 1 })
+            && self.task.restart.in_place
+    }
+
+    /// Returns this spec with the live settings of `other`: the cgroup limits, the restart policy and the networks.
+    pub fn with_live_settings_of(&self, other: &Self) -> Self {
+        let mut spec = self.clone();
+        spec.task.limits = Limits { disk_bytes: self.task.limits.disk_bytes, ..other.task.limits };
+        spec.task.restart.clone_from(&other.task.restart);
+        let (to, from) = (&mut spec.task.container, &other.task.container);
+        (to.cpu_shares, to.blkio_weight) = (from.cpu_shares, from.blkio_weight);
+        (to.memory_swap_bytes, to.cpu_period) = (from.memory_swap_bytes, from.cpu_period);
+        to.cpuset_cpus.clone_from(&from.cpuset_cpus);
+        to.cpuset_mems.clone_from(&from.cpuset_mems);
+        let has_own_network = |it: &ContainerSpec| it.has_gateway() && it.network_of.is_none();
+        if has_own_network(to) && has_own_network(from) {
+            to.networks.clone_from(&from.networks);
+            to.chosen_addresses.clone_from(&from.chosen_addresses);
+            to.links.clone_from(&from.links);
+            to.primary_network.clone_from(&from.primary_network);
+        }
+        spec
+    }
+
+    /// Whether both specs are of a standalone container, and their task specs differ in live settings at most.
+    pub fn changes_live_to(&self, next: &Self) -> bool {
+        self.is_standalone() && next.is_standalone() && self.with_live_settings_of(next).task == next.task
+    }
+}
+
+impl Assignment {
+    pub fn is_standalone(&self) -> bool {
+        self.settings_version > 0
+    }
+
+    /// Whether the task may connect to external hosts even if all its networks are internal.
+    pub fn is_on_bridge(&self) -> bool {
+        is_on_bridge(self.service_labels.get(BRIDGE_LABEL), !self.networks.is_empty())
+    }
+}
