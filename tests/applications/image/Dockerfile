@@ -5,7 +5,7 @@ ENV PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 
 FROM base AS mariadb
 RUN rm -rf /var/lib/mysql && install -d -o mysql -g mysql /var/lib/mysql /run/mysqld
-COPY mariadb-entrypoint.sh /usr/local/bin/
+COPY mariadb-entrypoint.sh healthcheck.sh /usr/local/bin/
 VOLUME /var/lib/mysql
 ENTRYPOINT ["mariadb-entrypoint.sh"]
 

@@ -1,6 +1,7 @@
 #!/bin/sh
 # Creates the database on the first start, then drops root.
 set -eu
+[ -z "${MARIADB_PASSWORD_FILE:-}" ] || MARIADB_PASSWORD=$(cat "$MARIADB_PASSWORD_FILE")
 if [ ! -d /var/lib/mysql/mysql ]; then
   mariadb-install-db --user=mysql --skip-test-db
   mariadbd --user=mysql --bootstrap <<SQL
