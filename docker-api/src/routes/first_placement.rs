@@ -26,6 +26,13 @@ pub async fn task_with_files(cluster: &Cluster, container: &Container) -> Result
     placed.map_err(|error| Error::failed(error.to_string()))?
 }
 
+/// Keeps a container on the node that has its files. Containers that an older version created have no such policy.
+pub fn pin_to_node(spec: &mut v1::ServiceSpec) {
+    if spec.on_node_loss() == v1::OnNodeLoss::Unspecified {
+        spec.set_on_node_loss(v1::OnNodeLoss::Wait);
+    }
+}
+
 /// Each step depends only on the current state, so concurrent copies and a concurrent start do not interfere.
 async fn place(cluster: Cluster, id: String) -> Result<String> {
     let deadline = Instant::now() + PLACEMENT_TIMEOUT;
@@ -51,6 +58,7 @@ async fn place(cluster: Cluster, id: String) -> Result<String> {
             }
             None if spec.stopped => {
                 spec.stopped = false;
+                pin_to_node(&mut spec);
                 spec.labels.insert(HELD_LABEL.to_owned(), String::new());
                 match cluster.update_service(&id, service.meta.unwrap_or_default().version, spec).await {
                     Err(status) if status.code() != tonic::Code::Aborted => return Err(status.into()),

@@ -79,10 +79,11 @@ impl ServiceSpec {
     pub const KEPT_CONTAINER_LABEL: (&'static str, &'static str) = ("swarm.docker-container", "keep");
 
     /// Whether this is a stopped container of the Docker API. As in Docker, its published ports and static addresses
-    /// are checked only when it starts, because Compose creates a replacement while the old container runs.
+    /// are checked only when it starts, because Compose creates a replacement while the old container runs. A
+    /// container that only gets a node for its files counts as stopped.
     pub fn is_stopped_container(&self) -> bool {
         let (key, value) = Self::KEPT_CONTAINER_LABEL;
-        self.stopped && self.labels.get(key).is_some_and(|it| it == value)
+        (self.stopped || self.is_held()) && self.labels.get(key).is_some_and(|it| it == value)
     }
 
     /// Whether the service's only task has a static address, which no other task can have at the same time.

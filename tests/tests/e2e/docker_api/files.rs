@@ -30,8 +30,11 @@ fn a_container_has_its_files_from_create_to_rm() {
     sh.wait_for_output(kept, "0");
 
     let trap = "trap 'echo USR1; exit' USR1; echo ready; sleep 1d & wait";
-    sh.ok(&format!("docker run -d --name signal busybox:1 sh -c \"{trap}\""));
+    sh.ok(&format!("docker run -d --name signal -p 8080:80 busybox:1 sh -c \"{trap}\""));
     sh.wait_for_output("docker logs signal", "ready");
+    // A copy needs no port, so it works while another container has the port.
+    sh.ok("docker create --name next -p 8080:80 busybox:1 true; docker cp in next:/");
+    sh.fails("docker start next", "8080");
     sh.fails("docker stop -s NOPE signal", "NOPE");
     sh.check("docker stop -s USR1 -t 600 signal; docker logs signal", "signal\nready\nUSR1");
     cluster.finish();

@@ -44,10 +44,14 @@ pub async fn read(
         Content::Path | Content::Layer | Content::Size => None,
     };
     let work = move || {
-        let layer = match assignment.keeps_container_files() {
-            true => node.runtime.kept_layer(&assignment.service.to_string())?,
-            false => (node.runtime.writable_layer(&assignment.task.to_string()))
-                .ok_or_else(|| io::Error::other("they were deleted when its task ended"))?,
+        // A standalone container that an older agent started has its own layer instead of a link to a kept layer.
+        let own = node.runtime.writable_layer(&assignment.task.to_string()).filter(|it| !it.is_symlink());
+        let layer = match own {
+            Some(layer) => layer,
+            None if assignment.keeps_container_files() => {
+                node.runtime.kept_layer(&assignment.service.to_string())?
+            }
+            None => return Err(io::Error::other("they were deleted when its task ended")),
         };
         let (root, mut layers) =
             (Path::new("/"), image.as_ref().map(|it| it.layers.clone()).unwrap_or_default());
