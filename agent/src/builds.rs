@@ -348,6 +348,14 @@ impl Build {
         if has_private_mounts(step) {
             content += self.repository();
         }
+        // All builds share the cache, so files from a redirected or unreachable host must not reach other builds.
+        if matches!(step.operation, Operation::Run(_)) {
+            content
+                .extend(self.request.extra_hosts.iter().map(|(name, address)| format!("\n{address} {name}")));
+            if self.request.without_network {
+                content += "\nwithout network";
+            }
+        }
         let key = self.store.hash_key(&swarm_build::step_cache_key(step, &base, &content));
         let finished = |layer| FinishedStep { layer, base: step.base.clone() };
         let slot = Arc::clone(self.step_layers.lock().entry(key.clone()).or_default());

@@ -148,8 +148,10 @@ async fn send_fingerprints(files: &CachedContext, outbound: &mpsc::Sender<wire::
     let fingerprints: Vec<u64> = files.fingerprints().collect();
     let parts = fingerprints
         .chunks(MAX_FINGERPRINTS)
-        .map(|fingerprints| wire::BuildFiles { marks: fingerprints.to_vec(), is_last: false });
-    for part in parts.chain([wire::BuildFiles { marks: Vec::new(), is_last: true }]) {
+        .map(|fingerprints| wire::BuildFiles { marks: fingerprints.to_vec(), ..Default::default() });
+    for part in
+        parts.chain([wire::BuildFiles { marks: Vec::new(), is_last: true, applies_run_options: true }])
+    {
         send_message(outbound, TaskReply::Build(wire::BuildNews { news: Some(News::Files(part)) })).await;
     }
 }

@@ -46,6 +46,8 @@ pub struct BuildOptions {
     pub request: v1::BuildImage,
     pub tags: Vec<String>,
     pub cache_from: Vec<String>,
+    /// The requested network, if steps cannot join it.
+    pub network: Option<String>,
     /// The client's logins, by registry.
     pub logins: BTreeMap<String, v1::RegistryLogin>,
     pub wants_pull: bool,
@@ -90,6 +92,7 @@ impl BuildOptions {
             request,
             tags,
             cache_from,
+            network: unsupported_network(call).map(str::to_owned),
             logins: build_logins(call),
             wants_pull: call.query_flag("pull"),
             is_quiet: call.query_flag("q"),
@@ -102,15 +105,21 @@ fn warnings(call: &ApiCall) -> Vec<String> {
     let mut warnings = Warnings::default();
     let is_set = |name| call.query_values(name).any(|value| !UNSET.contains(&value.to_lowercase().as_str()));
     warnings.ignored_if_set(&IGNORED.map(|(name, flag)| (flag, is_set(name))));
-    let network = call.query_text("networkmode").unwrap_or("default");
-    warnings.ignored_if_set(&[
-        (&format!("--network {network}"), !["default", "bridge", "none"].contains(&network)),
-        (
-            "--rm=false",
-            call.query_text("rm").is_some() && !call.query_flag("rm") && !call.query_flag("forcerm"),
-        ),
-    ]);
+    if let Some(network) = unsupported_network(call) {
+        warnings.push(format!(
+            "--network {network} is not supported by this cluster; steps have only outbound access, or none if the \
+             network is internal"
+        ));
+    }
+    warnings.ignored_if_set(&[(
+        "--rm=false",
+        call.query_text("rm").is_some() && !call.query_flag("rm") && !call.query_flag("forcerm"),
+    )]);
     warnings.into_vec()
+}
+
+fn unsupported_network(call: &ApiCall) -> Option<&str> {
+    call.query_text("networkmode").filter(|network| !["default", "bridge", "none"].contains(network))
 }
 
 fn json_parameter<T: DeserializeOwned + Default>(call: &ApiCall, name: &'static str) -> Result<T> {
