@@ -58,7 +58,7 @@ pub fn network_request(
     let mut warnings = Warnings::default();
     warnings.ignored_if_set(&[("--ipam-opt", is_set(&ipam_options))]);
     for (key, value) in sorted_map(options.clone()) {
-        add_option(&mut request, &key, &value, &mut warnings)?;
+        add_option(&mut request, &driver, &key, &value, &mut warnings)?;
     }
     let mut pools = Vec::new();
     for pool in config.into_iter().flatten() {
@@ -87,19 +87,21 @@ fn non_empty(text: Option<String>) -> Option<String> {
 
 fn add_option(
     request: &mut v1::CreateNetworkRequest,
+    driver: &str,
     key: &str,
     value: &str,
     warnings: &mut Warnings,
 ) -> Result<()> {
     let is_true = matches!(&*value.to_lowercase(), "true" | "t" | "1");
-    match (key, key.strip_prefix(BRIDGE_OPTION_PREFIX)) {
+    // Docker's overlay driver ignores the options of the bridge driver.
+    match (key, key.strip_prefix(BRIDGE_OPTION_PREFIX).filter(|_| driver == BRIDGE_NETWORK)) {
         (MTU_OPTION, _) => {
             let invalid = |_| Error::invalid(format!("invalid {MTU_OPTION}: must be a number"));
             request.mtu = value.parse().map_err(invalid)?;
         }
         ("encrypted", _) => request.encrypted = value != "false",
         (_, Some("enable_icc" | "enable_ip_masquerade")) if is_true => {}
-        (_, Some("host_binding_ipv4")) if value == "0.0.0.0" => {}
+        (_, Some("host_binding_ipv4")) if matches!(value, "0.0.0.0" | "::") => {}
         // Ignoring these would open connections that the client wants closed.
         (_, Some("enable_icc" | "host_binding_ipv4")) => reject_if_set(&[(&format!("{key}={value}"), true)])?,
         _ => warnings.ignored_if_set(&[(&format!("the network option {key}"), true)]),
@@ -245,6 +247,11 @@ mod tests {
         for (mut body, expected) in [
             (json!({"IPAM": {"Config": [{}]}}), "ok []"),
             (bridge("enable_icc", "true"), "ok []"),
+            (bridge("host_binding_ipv4", "::"), "ok []"),
+            (
+                json!({"Driver": "overlay", "Options": bridge("enable_icc", "false")["Options"]}),
+                "ok [\"the network option",
+            ),
             (bridge("name", "br0"), "ok [\"the network option"),
             (json!({"IPAM": {"Options": {"a": "b"}}}), "ok [\"--ipam-opt"),
             (pool(json!({"Subnet": "10.1.0.0/16", "IPRange": "10.1.1.0/24"})), "ok [\"--ip-range"),

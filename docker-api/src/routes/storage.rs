@@ -95,7 +95,11 @@ fn place(task: &mut v1::TaskSpec, client_node: Option<&str>) -> Result<()> {
         let Some(source) = host_path(mount) else { continue };
         match (client_node, directory) {
             (Some(node), _) => {
-                task.placement.get_or_insert_default().constraints = vec![format!("node.id=={node}")];
+                // `--volumes-from` may have chosen the node that has the other container's host paths.
+                let constraints = &mut task.placement.get_or_insert_default().constraints;
+                if !constraints.iter().any(|it| it.starts_with("node.id==")) {
+                    constraints.push(format!("node.id=={node}"));
+                }
             }
             (None, Some(directory)) if source.starts_with(directory) => {
                 return Err(Error::invalid(format!(
@@ -131,6 +135,18 @@ mod tests {
         let placement = task.placement.unwrap_or_default();
         let creation = if task.container.unwrap().mounts[0].bind_create { "" } else { "must exist" };
         [&placement.constraints.concat(), &placement.group, creation].concat()
+    }
+
+    #[test]
+    fn a_node_that_is_already_chosen_is_kept() {
+        let mounts =
+            vec![v1::Mount { kind: Some(Kind::BindSource("/srv".to_owned())), ..Default::default() }];
+        let placement =
+            v1::Placement { constraints: vec!["node.id==other".to_owned()], ..Default::default() };
+        let container = Some(v1::ContainerSpec { mounts, ..Default::default() });
+        let mut task = v1::TaskSpec { container, placement: Some(placement.clone()), ..Default::default() };
+        assert!(place(&mut task, Some("n")).is_ok());
+        assert_eq!(task.placement, Some(placement));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use swarm_proto::v1;
 use tokio::time::Instant;
 use tonic::Code;
 
-use crate::call::{ApiCall, ApiVersion};
+use crate::call::ApiCall;
 use crate::cluster::Cluster;
 use crate::error::{Error, Result, none_if_not_found};
 use crate::from_docker::{self, ANONYMOUS_VOLUME_LABEL};
@@ -18,8 +18,6 @@ use crate::to_docker;
 /// How long to wait until the nodes have deleted a removed volume, so that its name can be used again.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(30);
 const DELETION_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The first version in which prune keeps named volumes unless the filter `all` is set.
-const PRUNE_ALL_VERSION: ApiVersion = ApiVersion(1, 42);
 
 /// Returns the volume if it exists. Waits for a deletion in progress, as `up` may follow `down -v` at once.
 pub async fn find_settled(cluster: &Cluster, name: &str) -> Result<Option<v1::Volume>> {
@@ -93,15 +91,20 @@ pub async fn remove(call: ApiCall) -> Result {
     }
 }
 
-/// As in Docker, a volume with driver options is never pruned.
+/// As in Docker, a volume with driver options is never pruned. Unlike in Docker, a named volume needs the filter `all` in
+/// every API version, because it may hold the data of a stack that is down.
+fn is_prunable(volume: &v1::Volume, all: bool) -> bool {
+    let is_protected = volume.backups.is_some() || volume.warm_copies > 0 || volume.directory.is_some();
+    let is_disposable = volume.labels.contains_key(ANONYMOUS_VOLUME_LABEL) && !is_protected;
+    (all || is_disposable) && volume.services.is_empty() && volume.driver_options.is_empty()
+}
+
 pub async fn prune(call: ApiCall) -> Result {
     let filters = call.filters(&["all", "label", "label!"])?;
-    let includes_named = filters.flag("all")?.unwrap_or(call.version < PRUNE_ALL_VERSION);
+    let all = filters.flag("all")? == Some(true);
     let (mut deleted, mut bytes) = (Vec::new(), 0);
     for volume in list_volumes(&call).await? {
-        let is_selected = (includes_named || volume.labels.contains_key(ANONYMOUS_VOLUME_LABEL))
-            && filters.should_prune(&volume.labels);
-        if !is_selected || !volume.services.is_empty() || !volume.driver_options.is_empty() {
+        if !is_prunable(&volume, all) || !filters.should_prune(&volume.labels) {
             continue;
         }
         match call.cluster().volumes().remove(v1::RemoveVolumeRequest { name: volume.name.clone() }).await {
@@ -117,4 +120,26 @@ pub async fn prune(call: ApiCall) -> Result {
         volumes_deleted: Some(deleted),
         space_reclaimed: Some(to_docker::to_signed(bytes)),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prune_without_all_deletes_only_disposable_volumes() {
+        let labels = [(ANONYMOUS_VOLUME_LABEL.to_owned(), String::new())].into();
+        let anonymous = v1::Volume { labels, ..Default::default() };
+        let driver_options = [("o".to_owned(), "bind".to_owned())].into();
+        for (volume, expected) in [
+            (anonymous.clone(), [true, true]),
+            (v1::Volume::default(), [false, true]),
+            (v1::Volume { backups: Some(v1::BackupSchedule::default()), ..anonymous.clone() }, [false, true]),
+            (v1::Volume { warm_copies: 1, ..anonymous.clone() }, [false, true]),
+            (v1::Volume { services: vec!["db".to_owned()], ..anonymous.clone() }, [false, false]),
+            (v1::Volume { driver_options, ..anonymous }, [false, false]),
+        ] {
+            assert_eq!([false, true].map(|all| is_prunable(&volume, all)), expected, "{volume:?}");
+        }
+    }
 }

@@ -6,11 +6,8 @@ use crate::{Mount, MountKind};
 
 const KEYS: [&str; 3] = ["type", "device", "o"];
 const MAX_VALUE_BYTES: usize = 4 << 10;
-/// The flags that describe every bind mount of a container.
-const IMPLIED_BIND_FLAGS: [&str; 8] =
-    ["bind", "rbind", "defaults", "exec", "nosuid", "nodev", "private", "rprivate"];
-/// The flags that no mount of a container can have. The kernel checks the other flags of an NFS mount.
-const FORBIDDEN_FLAGS: [&str; 2] = ["suid", "dev"];
+/// The restrictions that a bind mount cannot have. Ignoring them would allow what the user wants to forbid.
+const REJECTED_BIND_FLAGS: [&str; 2] = ["noexec", "nosymfollow"];
 
 /// The storage behind a volume's name.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,7 +36,7 @@ impl LocalVolume {
         Ok(())
     }
 
-    /// Returns `None` if the options describe an ordinary volume. Each flag either takes effect or is an error.
+    /// Returns `None` if the options describe an ordinary volume. A flag that restricts access takes effect or is an error.
     pub fn parse(options: &BTreeMap<String, String>) -> Result<Option<Self>, String> {
         Self::check_options(options)?;
         if options.values().all(String::is_empty) {
@@ -78,8 +75,7 @@ impl LocalVolume {
 }
 
 fn bind(device: &str, flags: &[&str]) -> Result<MountKind, String> {
-    let is_applied = |flag: &str| matches!(flag, "ro" | "rw") || IMPLIED_BIND_FLAGS.contains(&flag);
-    match flags.iter().find(|flag| !is_applied(flag)) {
+    match flags.iter().find(|flag| REJECTED_BIND_FLAGS.contains(flag)) {
         Some(flag) => Err(format!("the flag {flag:?} is not supported for a bind volume; remove it from o")),
         None if device.is_empty() => Err("a bind volume requires the option device=PATH".to_owned()),
         None => Ok(MountKind::Bind { source: device.to_owned(), create: false }),
@@ -87,9 +83,6 @@ fn bind(device: &str, flags: &[&str]) -> Result<MountKind, String> {
 }
 
 fn nfs(device: &str, flags: &[&str]) -> Result<MountKind, String> {
-    if let Some(flag) = flags.iter().find(|flag| FORBIDDEN_FLAGS.contains(flag)) {
-        return Err(format!("the flag {flag:?} is not supported for an NFS volume; remove it from o"));
-    }
     let (named_server, path) = match device.find(":/") {
         Some(colon) => (&device[..colon], &device[colon + 1..]),
         None => ("", device),
@@ -133,6 +126,8 @@ mod tests {
             ("type=none o=bind device=/a", "rw bind /a"),
             ("type=none o=bind,ro device=/a", "ro bind /a"),
             ("type=local o=ro,rbind,nosuid,nodev device=/a", "ro bind /a"),
+            ("type=none o=bind,noatime,uid=1,_netdev device=/a", "rw bind /a"),
+            ("type=nfs o=suid,dev device=s:/a", "rw nfs s:/a (suid,dev)"),
             ("o=bind,ro,rw device=/a", "rw bind /a"),
             ("o=rw,bind,ro device=/a", "ro bind /a"),
             ("type=nfs o=addr=s,ro,noexec device=:/a", "ro nfs s:/a (ro,noexec)"),
@@ -149,8 +144,8 @@ mod tests {
     }
 
     #[test]
-    fn an_option_that_would_have_no_effect_is_rejected() {
-        for flag in ["noexec", "suid", "dev", "noatime", "sync", "rshared", "rslave", "uid=1", "size=1m"] {
+    fn an_option_that_cannot_be_ignored_is_rejected() {
+        for flag in ["noexec", "nosymfollow"] {
             let error = describe(&format!("type=none o=bind,{flag} device=/a"), "");
             assert!(error.contains(&format!("{flag:?} is not supported")), "{flag}: {error}");
         }
@@ -158,7 +153,6 @@ mod tests {
             ("o=ro", "is not supported"),
             ("type=none device=/a", "is not supported"),
             ("type=tmpfs device=tmpfs o=size=1m", "is not supported"),
-            ("type=nfs o=addr=s,suid device=:/a", "is not supported"),
             ("type=cifs o=password=x device=//s/a", "password"),
             ("type=nfs device=:/a", "address is missing"),
             ("o=bind", "requires the option device"),
