@@ -17,14 +17,16 @@ pub const MAX_SOCKET_PATH_BYTES: usize = 86;
 const SOCKET_NAME: &str = "ssh";
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Runs `ssh` until stdin is closed, which also happens if this process is killed, and then removes the socket's directory.
-/// SIGINT is ignored, because cleanup after Ctrl-C needs the connection.
+/// SIGINT is ignored, because cleanup after Ctrl-C needs the connection. macOS's `sh` would report the killed watcher on
+/// stderr, which is the cause of a failed login.
 const SUPERVISOR_SCRIPT: &str = r#"trap '' INT HUP
 directory=$1; shift
 exec 3<&0
 ssh "$@" 3<&- & ssh=$!
 { read -r _ <&3; kill "$ssh"; } 2>/dev/null & watcher=$!
 wait "$ssh"; code=$?
-kill "$watcher" 2>/dev/null
+exec 2>/dev/null
+kill "$watcher"
 rm -rf "$directory"
 exit "$code""#;
 

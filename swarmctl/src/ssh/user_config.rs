@@ -72,9 +72,12 @@ impl UserConfig {
         if !std::io::stderr().is_terminal() {
             options.push("BatchMode=yes");
         }
-        // OpenSSH before 8.7 rejects this option.
+        // OpenSSH before 8.7 rejects these options.
         if self.get("forkafterauthentication") == "yes" {
             options.push("ForkAfterAuthentication=no");
+        }
+        if self.get("stdinnull") == "yes" {
+            options.push("StdinNull=no");
         }
         let known_hosts = self
             .substitute_known_hosts()

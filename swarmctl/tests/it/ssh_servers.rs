@@ -42,7 +42,7 @@ fn an_installation_takes_one_login_with_any_settings() {
         "client 'ControlMaster auto' 'ControlPath ~/missing/%C' 'ControlPersist 60'",
         "client 'ControlMaster auto' 'ControlPath ~/.ssh/%C%C%C' 'ControlPersist 60'",
         "client 'ControlPath ~/.ssh/%C'; start_sshd; ssh -fNM -oStrictHostKeyChecking=no root@a >/dev/null 2>&1",
-        "client 'RequestTTY force' 'RemoteCommand tmux' 'ForkAfterAuthentication yes'",
+        "client 'RequestTTY force' 'RemoteCommand tmux' 'ForkAfterAuthentication yes' 'StdinNull yes'",
         "export TMPDIR=/tmp/$(printf %090d 0); mkdir $TMPDIR",
         "export TMPDIR=/tmp/%x; mkdir $TMPDIR",
         "mount -o remount,noexec /tmp; server 'MaxSessions 2'",

@@ -56,7 +56,9 @@ when_unlocked() {
   deadline=$(($(date +%s) + 300))
   until attempt=$(LC_ALL=C "$@" 2>&1); do
     case $attempt in
-      *"Could not get lock"* | *"transaction lock"*) [ "$(date +%s)" -ge "$deadline" ] || { sleep 2 && continue; } ;;
+      *"Could not get lock"* | *"transaction lock"* | *"management is locked"*)
+        [ "$(date +%s)" -ge "$deadline" ] || { sleep 2 && continue; }
+        ;;
     esac
     printf '%s\n' "$attempt"
     return 1
@@ -122,7 +124,7 @@ install_rpm() {
   # rpm does not install dependencies.
   if ! rpm --quiet --query --whatprovides ca-certificates; then
     case $(package_manager) in
-      dnf | yum | zypper) "$(package_manager)" install -y ca-certificates ;;
+      dnf | yum | zypper) when_unlocked "$(package_manager)" install -y ca-certificates ;;
     esac
   fi
   # RPM 6 rejects unsigned packages by default. The checksum of this package has been verified.
