@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use crate::{Mount, MountKind};
 
-const KEYS: [&str; 3] = ["type", "device", "o"];
 const MAX_VALUE_BYTES: usize = 4 << 10;
 /// The restrictions that a bind mount cannot have. Ignoring them would allow what the user wants to forbid.
 const REJECTED_BIND_FLAGS: [&str; 2] = ["noexec", "nosymfollow"];
@@ -18,10 +17,12 @@ pub struct LocalVolume {
 }
 
 impl LocalVolume {
+    pub const KEYS: [&str; 3] = ["type", "device", "o"];
+
     /// Checks the options of a new volume. As in Docker, their meaning is checked when the volume is mounted.
     pub fn check_options(options: &BTreeMap<String, String>) -> Result<(), String> {
         for (key, value) in options {
-            if !KEYS.contains(&key.as_str()) {
+            if !Self::KEYS.contains(&key.as_str()) {
                 return Err(format!("unknown volume option {key:?}; valid keys are type, device and o"));
             }
             if value.len() > MAX_VALUE_BYTES {
@@ -42,7 +43,7 @@ impl LocalVolume {
         if options.values().all(String::is_empty) {
             return Ok(None);
         }
-        let [kind, device, flags] = KEYS.map(|key| options.get(key).map_or("", String::as_str));
+        let [kind, device, flags] = Self::KEYS.map(|key| options.get(key).map_or("", String::as_str));
         let mut flags: Vec<&str> = flags.split(',').map(str::trim).filter(|flag| !flag.is_empty()).collect();
         let read_only = flags.iter().rfind(|flag| matches!(**flag, "ro" | "rw")) == Some(&"ro");
         flags.retain(|flag| read_only || *flag != "ro");

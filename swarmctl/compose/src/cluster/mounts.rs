@@ -61,19 +61,26 @@ pub fn add_tmpfs(it: &mut ServiceDraft, node: &Node) -> Result<(), Error> {
     let line = text(node);
     let (target, options) = line.split_once(':').unwrap_or((&line, ""));
     let (mut size_bytes, mut mode, mut read_only) = (None, None, false);
+    let (mut exec, mut uid, mut gid) = (false, 0, 0);
+    let id = |text: &str| text.parse().map_err(|_| node.error(format!("has the invalid ID {text:?}")));
     for option in options.split(',') {
         match option.split_once('=').unwrap_or((option, "")) {
             ("size", size) => size_bytes = units::parse_size(size).and_then(|size| u64::try_from(size).ok()),
             ("mode", octal) => mode = u32::from_str_radix(octal, 8).ok(),
             ("ro", _) => read_only = true,
-            ("" | "rw" | "exec" | "noexec" | "suid" | "nosuid" | "dev" | "nodev", _) => {}
+            (name @ ("exec" | "noexec"), _) => exec = name == "exec",
+            ("uid", number) => uid = id(number)?,
+            ("gid", number) => gid = id(number)?,
+            ("" | "rw" | "suid" | "nosuid" | "dev" | "nodev", _) => {}
             (other, _) => {
                 let error = node.error(format!("has the unsupported tmpfs option {other:?}"));
-                return Err(error.advice("remove the option; size and mode are supported"));
+                return Err(
+                    error.advice("remove the option; size, mode, uid, gid, exec and ro are supported")
+                );
             }
         }
     }
-    let kind = MountKind::tmpfs(size_bytes, mode);
+    let kind = MountKind::Tmpfs { size_bytes, mode, exec, uid, gid };
     it.container().mounts.push(Mount { kind, target: target.to_owned(), read_only });
     Ok(())
 }

@@ -60,7 +60,7 @@ pub static VOLUME_RULES: &[KeyRule<VolumeDraft>] = &[
     no_op("external"),
     supported("labels", |it, node| { it.volume.labels = read_pairs(node); Ok(()) }),
     only_values("driver", &["local"], |_, _| Ok(())),
-    with_details("NFS mounts and bind mounts of node directories are supported", supported("driver_opts", |it, node| { it.kind = driver_mount(node)?; Ok(()) })),
+    approximated("driver_opts", "only `type`, `device` and `o` of an NFS mount or a bind mount are applied; other options are ignored", apply_driver_options),
 ];
 
 #[rustfmt::skip]
@@ -185,6 +185,13 @@ fn parse_pool_address<T: FromStr>(pool: &Node, key: &str, example: &str) -> Resu
 }
 
 /// Converts the `driver_opts` of the `local` driver, which are arguments of `mount`, to an NFS or bind mount.
-fn driver_mount(node: &Node) -> Result<Option<LocalVolume>, Error> {
-    LocalVolume::parse(&read_pairs(node)).map_err(|reason| node.error(format!("is invalid: {reason}")))
+/// Returns whether an option was ignored.
+fn apply_driver_options(it: &mut VolumeDraft, node: &Node) -> Result<bool, Error> {
+    let mut options = read_pairs(node);
+    let count = options.len();
+    // Without a type and a device, nothing is mounted that flags could apply to.
+    let is_mount = ["type", "device"].iter().any(|key| !node.text_of(key).is_empty());
+    options.retain(|key, _| is_mount && LocalVolume::KEYS.contains(&key.as_str()));
+    it.kind = LocalVolume::parse(&options).map_err(|reason| node.error(format!("is invalid: {reason}")))?;
+    Ok(options.len() < count)
 }

@@ -234,6 +234,33 @@ fn pre_start_hooks_become_jobs_with_the_mounts_of_the_service() {
 }
 
 #[test]
+fn tmpfs_options_take_effect() {
+    let tmpfs = "/task/container/mounts/0/kind/Tmpfs";
+    check(
+        "tmpfs: '/t:exec,uid=7,gid=8'",
+        &[(tmpfs, r#"{"size_bytes": null, "exec": true, "uid": 7, "gid": 8}"#)],
+    );
+    check("tmpfs: '/t:exec,noexec'", &[(tmpfs, r#"{"size_bytes": null}"#)]);
+}
+
+#[test]
+fn volume_options_without_effect_cause_a_note() {
+    for (options, has_note) in [
+        ("size: 1g", true),
+        ("o: uid=7", true),
+        ("type: none, o: bind, device: /a, size: 1g", true),
+        ("type: none, o: bind, device: /a", false),
+    ] {
+        let text = format!(
+            "services: {{web: {{image: web, volumes: ['v:/v']}}}}\nvolumes: {{v: {{driver_opts: {{{options}}}}}}}"
+        );
+        let files = MemoryFiles([("/app/compose.yaml".to_owned(), text)].into());
+        let stack = Stack::new(&open(&request(), &files).unwrap(), &|_, _| LocalPathKind::Missing).unwrap();
+        assert_eq!(stack.notes.iter().any(|note| note.key == "volumes.v.driver_opts"), has_note, "{options}");
+    }
+}
+
+#[test]
 fn mounts_and_files_are_translated_to_work_on_any_node() {
     check(
         "volumes: ['data:/d', 'nas:/n:ro', /a, '/etc/x:/x', './site:/s', './web.conf:/w'], tmpfs: '/run:size=1m', configs: [conf], secrets: [{source: key, mode: 0400}]",
