@@ -86,6 +86,7 @@ pub async fn start(call: ApiCall) -> Result {
     let run_again = |spec: &mut v1::ServiceSpec| {
         spec.stopped = false;
         spec.labels.remove(HELD_LABEL);
+        super::first_placement::pin_to_node(spec);
         spec.task.get_or_insert_default().force_update += u64::from(container.task.is_some());
     };
     edit_service(cluster, id, run_again).await?;
