@@ -22,12 +22,12 @@ use super::{
 pub(super) async fn copy_out(
     node: &StreamContext,
     task: TaskId,
-    wire::CopyFromTask { path, name, follow, content }: wire::CopyFromTask,
+    wire::CopyFromTask { path, name, follow, content, pause }: wire::CopyFromTask,
     halves: StreamHalves,
 ) -> Result<(), Status> {
     match Content::try_from(content) {
         Ok(Content::Path) => copy(node, task, CopySpec::Out { path, name, follow }, halves).await,
-        Ok(content) => send_file_system(node, task, content, halves).await,
+        Ok(content) => send_file_system(node, task, content, pause, halves).await,
         Err(_) => reject(halves, start_rejection(UNSUPPORTED_MESSAGE.to_owned())).await,
     }
 }
@@ -59,10 +59,24 @@ pub(super) async fn copy(
     }
 }
 
+/// Pauses the task's container. Returns `false` if it is paused already or is not running.
+async fn pause_if_running(node: &StreamContext, task: TaskId) -> Result<bool, String> {
+    let Some(container) = node.executor.container(task) else { return Ok(false) };
+    if tokio::task::spawn_blocking(move || container.is_held()).await.map_err(|error| error.to_string())? {
+        return Ok(false);
+    }
+    match node.executor.set_paused(task, true).await {
+        Ok(()) => Ok(true),
+        Err(_) if node.executor.container(task).is_none() => Ok(false),
+        Err(reason) => Err(format!("cannot pause the container: {reason}; restart it, or use --pause=false")),
+    }
+}
+
 async fn send_file_system(
     node: &StreamContext,
     task: TaskId,
     content: Content,
+    pause: bool,
     (mut inbound, outbound): StreamHalves,
 ) -> Result<(), Status> {
     let Some(summary) = node.queries.task_summary(task).await else {
@@ -71,6 +85,11 @@ async fn send_file_system(
             start_rejection(format!("task not found on node {}", node.hostname)),
         )
         .await;
+    };
+    let paused = if pause { pause_if_running(node, task).await } else { Ok(false) };
+    let has_paused = match paused {
+        Ok(has_paused) => has_paused,
+        Err(reason) => return reject((inbound, outbound), start_rejection(reason)).await,
     };
     let (window, (sender, mut chunks)) = (Window::default(), mpsc::channel(1));
     let out = Box::new(BufWriter::with_capacity(CHUNK_BYTES, ChunkWriter(sender)));
@@ -89,12 +108,17 @@ async fn send_file_system(
         }
     };
     let result = tokio::select! {
-        (result, ()) = futures_util::future::join(read, send) => result,
-        () = receive_acknowledgements => return Ok(()),
+        (result, ()) = futures_util::future::join(read, send) => Some(result),
+        () = receive_acknowledgements => None,
     };
+    if has_paused && let Err(error) = node.executor.set_paused(task, false).await {
+        tracing::warn!(task.id = %task, error, "cannot unpause the container after reading its files");
+    }
     match result {
-        Ok(()) => send_success((inbound, outbound)).await,
-        Err(reason) => reject((inbound, outbound), start_rejection(reason)).await,
+        Some(Ok(())) => send_success((inbound, outbound)).await,
+        Some(Err(reason)) => reject((inbound, outbound), start_rejection(reason)).await,
+        // The client has disconnected.
+        None => Ok(()),
     }
 }
 

@@ -72,9 +72,11 @@ fn content_request(content: Content) -> What {
     What::CopyOut(v1::CopyFromTask { content: content.into(), ..Default::default() })
 }
 
-/// Streams the container's changes as an uncompressed OCI layer, without its mounts.
-pub async fn open_layer(cluster: &Cluster, container: &Container) -> Result<ArchiveTransfer> {
-    ArchiveTransfer::open(cluster, container, content_request(Content::Layer)).await
+/// Streams the container's changes as an uncompressed OCI layer, without its mounts. With `pause`, the node pauses a
+/// running container until the transfer ends or is dropped.
+pub async fn open_layer(cluster: &Cluster, container: &Container, pause: bool) -> Result<ArchiveTransfer> {
+    let request = v1::CopyFromTask { content: Content::Layer.into(), pause, ..Default::default() };
+    ArchiveTransfer::open(cluster, container, What::CopyOut(request)).await
 }
 
 /// Returns the disk usage of the container's changes, or 0 if it never ran or its node does not report the usage.

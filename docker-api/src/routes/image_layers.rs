@@ -10,9 +10,10 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::archive::open_layer;
 use super::image_transfers::{progress_stream, requested_platform, tagged_name, upload_chunks};
+use super::live_changes::wait_for_report;
 use crate::call::ApiCall;
 use crate::cluster::Cluster;
-use crate::container::Container;
+use crate::container::{Container, ContainerState};
 use crate::error::{Error, Result};
 use crate::response::created;
 use crate::to_docker::{self, Catalog};
@@ -46,7 +47,6 @@ pub async fn import(call: ApiCall) -> Result {
     })
 }
 
-/// `pause` has no effect: a running container keeps running while its files are read.
 pub async fn commit(call: ApiCall) -> Result {
     let (cluster, requested) = (call.cluster(), read_config(&call).await?);
     let container = Container::find(cluster, call.required_query("container")?).await?;
@@ -65,10 +65,17 @@ pub async fn commit(call: ApiCall) -> Result {
         platform: node_platform(cluster, &container).await?,
         ..new_image(&call)
     };
-    let layer = stream::try_unfold(open_layer(cluster, &container).await?, |mut transfer| async move {
-        Ok(transfer.next_chunk().await?.map(|chunk| (chunk, transfer)))
-    });
-    created(json!({ "Id": add_layer(cluster, image, layer).await?.digest }))
+    let pause = call.query_text("pause").is_none() || call.query_flag("pause");
+    let layer =
+        stream::try_unfold(open_layer(cluster, &container, pause).await?, |mut transfer| async move {
+            Ok(transfer.next_chunk().await?.map(|chunk| (chunk, transfer)))
+        });
+    let id = add_layer(cluster, image, layer).await?.digest;
+    if pause && container.state() == ContainerState::Running && !container.is_paused() {
+        // The client's next request must not find the container paused. The image exists even if the report is late.
+        let _ = wait_for_report(cluster, &container, |it| !it.is_paused()).await;
+    }
+    created(json!({ "Id": id }))
 }
 
 /// Reads the optional body of a commit. It is a container's configuration, of which an image keeps only some fields.

@@ -34,12 +34,17 @@ pub async fn find_changeable(cluster: &Cluster, name: &str, command: &str) -> Re
             container.name()
         )));
     }
-    if container.state().is_up() && cluster.settings().await?.state_format() < LIVE_SETTINGS_FORMAT {
-        return Err(Error::conflict(
-            "cannot change a running container until all nodes are upgraded; stop the container first",
-        ));
+    if container.state().is_up() {
+        require_upgraded_nodes(cluster, "change a running container").await?;
     }
     Ok(container)
+}
+
+async fn require_upgraded_nodes(cluster: &Cluster, action: &str) -> Result<()> {
+    if cluster.settings().await?.state_format() < LIVE_SETTINGS_FORMAT {
+        return Err(Error::conflict(format!("cannot {action} until all nodes are upgraded")));
+    }
+    Ok(())
 }
 
 /// Changes the container's spec, and waits until a running container has it. A change that fails there is undone.
@@ -67,7 +72,7 @@ pub async fn apply(
     Err(Error::failed(format!("Cannot update container {id}: {}", failed.status().error)))
 }
 
-async fn wait_for_report(
+pub async fn wait_for_report(
     cluster: &Cluster,
     container: &Container,
     condition: impl Fn(&Container) -> bool,
@@ -80,6 +85,7 @@ async fn wait_for_report(
 
 pub async fn rename(call: ApiCall) -> Result {
     let (cluster, name) = (call.cluster(), call.required_query("name")?.trim_start_matches('/'));
+    require_upgraded_nodes(cluster, "rename a container").await?;
     let container = find_changeable(cluster, &call.id, "create").await?;
     if container.name() == name {
         return Err(Error::invalid("Renaming a container with the same name as its current name"));
@@ -102,6 +108,10 @@ pub async fn set_paused(call: ApiCall, is_paused: bool) -> Result {
         }
         (false, false) => return Err(Error::failed(format!("Container {id} is not paused"))),
         (true, false) | (false, true) => {}
+    }
+    // Older managers would send traffic to a paused container, and after a downgrade nothing could unpause it.
+    if is_paused {
+        require_upgraded_nodes(call.cluster(), "pause a container").await?;
     }
     TaskStream::request(call.cluster(), container.task_id(), What::Pause(v1::PauseTask { is_paused }))
         .await?;

@@ -80,8 +80,8 @@ fn keeps_containers(current: &ServiceSpec, new: &ServiceSpec) -> bool {
         routes,
         // With `follow_tag`, any user who can push to the tag chooses the image.
         follow_tag,
-        // Admission rejects a change of the name.
-        name: _,
+        // The name matters, because templates can copy it, and clients find the container by it.
+        name,
         // These fields choose how many tasks run, and when tasks start or are replaced.
         mode: _,
         stopped: _,
@@ -111,6 +111,6 @@ fn keeps_containers(current: &ServiceSpec, new: &ServiceSpec) -> bool {
         force_update: _,
     } = task;
     (container, labels, ports) == (&current.task.container, &current.labels, &current.ports)
-        && *routes == current.routes
+        && (name, routes) == (&current.name, &current.routes)
         && (current.follow_tag || !follow_tag)
 }

@@ -5,7 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_manager_core::api::{CreateNetwork, GetNetwork, RemoveNetwork, UpdateService};
-use swarm_model::{NetworkSpec, RestartCondition, STANDALONE_LABEL, ServiceSpec, StaticAddress};
+use swarm_model::{
+    Actor, NetworkSpec, OperatorRole, Principal, RestartCondition, STANDALONE_LABEL, ServiceSpec,
+    StaticAddress,
+};
 use swarm_sim::script::{TestWorld, specs};
 
 const FIXED: Ipv4Addr = Ipv4Addr::new(10, 9, 0, 77);
@@ -87,4 +90,18 @@ fn live_settings_reach_the_running_task() {
     world.run_until("another change replaces the task", |world| {
         world.running_ids("renamed").first().is_some_and(|id| *id != task.id)
     });
+}
+
+#[test]
+fn only_admins_can_rename_a_privileged_container() {
+    let mut world = TestWorld::with_agents(4902, 1, 1);
+    let mut spec = standalone("web");
+    spec.task.container.privileged = true;
+    world.run_service(&spec, 1);
+    let operator = |role| Principal::Operator(Actor { name: "ann".to_owned(), role });
+    world.caller = operator(OperatorRole::Deployer);
+    let error = change(&mut world, "web", |spec| spec.name = "other".to_owned()).unwrap_err();
+    assert!(error.contains("--privileged requires the admin role"), "{error}");
+    world.caller = operator(OperatorRole::Admin);
+    change(&mut world, "web", |spec| spec.name = "other".to_owned()).unwrap();
 }

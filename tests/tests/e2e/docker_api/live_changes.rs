@@ -52,5 +52,9 @@ fn check_pause(sh: &Shell) {
     );
     sh.fails("docker exec box true", "is paused");
     sh.wait_for_output("(swarmctl status || true) | grep -o 'box.1 is paused' | uniq", "box.1 is paused");
+    sh.check("docker commit box >/dev/null && docker inspect -f {{.State.Paused}} box", "true");
     sh.check("docker unpause box; docker exec box echo runs", "box\nruns");
+    // A commit ends its own pause. Only the node's state is certain, because its reports arrive later.
+    sh.ok("docker commit box");
+    sh.wait_for_output("docker exec box echo runs", "runs");
 }
