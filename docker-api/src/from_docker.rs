@@ -18,8 +18,8 @@ pub use network::network_request;
 pub use older_clients::keep_unknown_fields;
 pub use options::Warnings;
 pub use run::{
-    RunContext, RunRequest, add_endpoint, cpu_limit, is_covered_by, parse_link, restart_policy,
-    standalone_service,
+    RunContext, RunRequest, add_endpoint, cpu_limit, is_covered_by, parse_link, recreated_spec,
+    restart_policy, standalone_service,
 };
 pub use service::{SentServiceSpec, service_spec};
 pub use volume::{ANONYMOUS_VOLUME_LABEL, apply_driver_options, volume_request};

@@ -220,19 +220,22 @@ fn shared_mounts(source: &Container, mode: &str) -> Result<Vec<v1::Mount>> {
     source.container_spec().mounts.iter().filter_map(share).collect()
 }
 
-/// Whether a container created from `request` would run nothing and reach nothing that `stored` does not.
+/// Returns the spec of a container that is created again from the `request` that `docker inspect` shows.
+pub fn recreated_spec(name: &str, request: &RunRequest, context: RunContext<'_>) -> Option<v1::ServiceSpec> {
+    let mut request = request.clone();
+    // Links and endpoints may name objects that were removed since.
+    (request.host.links, request.body.networking_config) = (None, None);
+    standalone_service(name, &request, context, &mut Warnings::default()).ok().map(stored_form)
+}
+
+/// Whether a container with the spec `shown` would run nothing and reach nothing that `stored` does not.
 ///
 /// Any deployer can store a record of spellings through gRPC. Without this check, a forged record could add e.g.
 /// `Privileged`, which a tool with the admin role would apply when it recreates the container.
 #[rustfmt::skip]
-pub fn is_covered_by(request: &RunRequest, stored: &v1::ServiceSpec, context: RunContext<'_>) -> bool {
-    let mut request = request.clone();
-    // Links and endpoints may name objects that were removed since.
-    (request.host.links, request.body.networking_config) = (None, None);
-    let Ok(shown) = standalone_service(&stored.name, &request, context, &mut Warnings::default()) else { return false };
-    let shown = stored_form(shown);
+pub fn is_covered_by(shown: &v1::ServiceSpec, stored: &v1::ServiceSpec) -> bool {
     let container = |spec: &v1::ServiceSpec| spec.task.clone().and_then(|it| it.container).unwrap_or_default();
-    let (a, b) = (container(&shown), container(stored));
+    let (a, b) = (container(shown), container(stored));
     let effects = |it: v1::ContainerSpec| (
         (it.image.map(|image| canonical_image_name(&image.name)), it.entrypoint, it.args, it.user, it.groups, it.workdir),
         (it.health, it.hosts, it.dns, it.sysctls, it.ulimits, it.oom_score_adj, it.log_driver, it.network_of),
@@ -241,12 +244,10 @@ pub fn is_covered_by(request: &RunRequest, stored: &v1::ServiceSpec, context: Ru
     );
     let is_mounted = |mount: &v1::Mount| {
         let is_same = |it: &v1::Mount| (&it.kind, &it.target, it.read_only) == (&mount.kind, &mount.target, mount.read_only);
-        // An anonymous volume gets a name, and the options of a volume can make it a bind or NFS mount.
-        let is_resolved = |it: &v1::Mount| match (&mount.kind, &it.kind) {
-            (Some(Kind::VolumeName(name)), Some(Kind::VolumeName(_))) => name.is_empty(),
-            (shown, _) => matches!(shown, Some(Kind::VolumeName(_))),
-        };
-        b.mounts.iter().any(|it| is_same(it) || it.target == mount.target && is_resolved(it))
+        // An anonymous volume gets a name.
+        let is_anonymous = mount.kind == Some(Kind::VolumeName(String::new()));
+        let is_named = |it: &v1::Mount| it.target == mount.target && matches!(it.kind, Some(Kind::VolumeName(_)));
+        b.mounts.iter().any(|it| is_same(it) || is_anonymous && is_named(it))
     };
     let ports: BTreeSet<_> = stored.ports.iter().map(|it| (it.target, it.published, &it.host_ips)).collect();
     let variables: BTreeSet<_> = b.env.iter().collect();

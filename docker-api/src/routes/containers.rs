@@ -10,12 +10,13 @@ use swarm_proto::v1;
 
 use super::archive::layer_bytes;
 use super::create::referenced_containers;
+use super::storage::resolve_volumes;
 use crate::call::ApiCall;
 use crate::cluster::Cluster;
 use crate::container::{Container, ContainerState};
 use crate::error::{Error, Result};
 use crate::filters::Filters;
-use crate::from_docker::{RunContext, RunRequest, is_covered_by, sorted_map, str_or_empty};
+use crate::from_docker::{RunContext, RunRequest, is_covered_by, recreated_spec, sorted_map, str_or_empty};
 use crate::image_defaults;
 use crate::response::{JSON_CONTENT_TYPE, json, stream};
 use crate::to_docker::container::run::{self, canonical_image_name};
@@ -187,7 +188,11 @@ async fn create_request(
         let sent = run::read_back(&spec);
         if let Ok(request) = RunRequest::parse(&sent, catalog)
             && let Ok(containers) = referenced_containers(cluster, &request).await
-            && is_covered_by(&request, &spec, RunContext { catalog, containers: &containers, image })
+            && let Some(mut shown) =
+                recreated_spec(&spec.name, &request, RunContext { catalog, containers: &containers, image })
+            // The options of a volume can make it another kind of mount. Most containers need no such lookup.
+            && (is_covered_by(&shown, &spec)
+                || resolve_volumes(cluster, &mut shown).await.is_ok() && is_covered_by(&shown, &spec))
         {
             return sent;
         }

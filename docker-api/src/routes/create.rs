@@ -9,7 +9,7 @@ use bollard_stubs::models as docker;
 use swarm_model::Id;
 use swarm_proto::v1;
 
-use super::lifecycle::OUTPUT_READ_TIMEOUT;
+use super::lifecycle::{OUTPUT_READ_TIMEOUT, edit_service};
 use super::{anonymous_volumes, storage};
 use crate::call::ApiCall;
 use crate::cluster::Cluster;
@@ -124,13 +124,12 @@ impl Draft<'_> {
         context: RunContext<'_>,
         warnings: &mut Warnings,
     ) -> Result<()> {
-        let version = service.meta.unwrap_or_default().version;
         let container = Container::from_service(Arc::new(service), None);
         let image = image_defaults::fetch(self.cluster, &container).await?;
         let mut spec = self.spec(RunContext { image: &image, ..context }, warnings).await?;
         let options = spec.task.get_or_insert_default().container.get_or_insert_default();
         options.image.clone_from(&container.container_spec().image);
-        self.cluster.update_service(self.id, version, spec).await?;
+        edit_service(self.cluster, self.id, |stored| stored.clone_from(&spec)).await?;
         Ok(())
     }
 

@@ -8,7 +8,7 @@ use rand::prelude::*;
 use serde_json::{Value, json};
 use swarm_proto::v1;
 
-use super::{RunContext, RunRequest, is_covered_by, standalone_service};
+use super::{RunContext, RunRequest, is_covered_by, recreated_spec, standalone_service};
 use crate::container::Container;
 use crate::error::Result;
 use crate::from_docker::Warnings;
@@ -115,7 +115,9 @@ impl World {
 
     fn trusts_record(&self, spec: &v1::ServiceSpec) -> bool {
         RunRequest::parse(&read_back(spec), &self.catalog)
-            .is_ok_and(|it| is_covered_by(&it, spec, self.context()))
+            .ok()
+            .and_then(|request| recreated_spec(&spec.name, &request, self.context()))
+            .is_some_and(|shown| is_covered_by(&shown, spec))
     }
 
     /// Returns the request that a tool such as Watchtower builds from `docker inspect`.
@@ -209,8 +211,10 @@ fn an_option_that_protects_data_or_isolation_is_never_ignored() {
 #[test]
 fn a_record_that_adds_to_the_spec_is_not_trusted() {
     let world = World::new();
-    let spec = world.effect(&request_with([]));
+    let tmpfs = json!({"HostConfig": {"Tmpfs": {"/t": ""}}});
+    let spec = world.effect(&request_with([&tmpfs]));
     for added in [
+        json!({"HostConfig": {"Binds": ["host-backed:/t"]}}),
         json!({"Image": "b"}),
         json!({"Cmd": ["sh"]}),
         json!({"Env": ["A=b"]}),
