@@ -265,7 +265,8 @@ impl Cluster {
     }
 
     pub(crate) fn redact_service(&self, mut service: v1::Service) -> v1::Service {
-        let specs = service.spec.iter_mut().chain(&mut service.previous_spec);
+        let specs =
+            service.spec.iter_mut().chain(&mut service.previous_spec).chain(&mut service.spec_before_update);
         specs.filter_map(|spec| spec.task.as_mut()).for_each(|task| self.redact(task));
         service
     }

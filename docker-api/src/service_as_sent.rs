@@ -69,11 +69,11 @@ impl Conversion {
         let (sent, shown) = (json!(request), read_back(current, catalog));
         let (mut warnings, mut known) = (Warnings::default(), Warnings::default());
         let mut spec = from_docker::service_spec(request, current.clone(), catalog, &mut warnings)?;
-        // Only a forced update resolves an unchanged tag again, so that scaling deploys no new image.
+        // The managers look up a tag again, which finds the same image unless `show_outdated_digest` applies.
         if let Some((task, before)) = spec.task.as_mut().zip(current.task.as_ref())
             && let Some((container, old)) = task.container.as_mut().zip(before.container.as_ref())
             && sent.pointer(IMAGE) == shown.pointer(IMAGE)
-            && task.force_update == before.force_update
+            && old.image.as_ref().is_some_and(|image| image.digest.is_empty() || has_digest(&sent))
         {
             container.image.clone_from(&old.image);
         }
@@ -197,6 +197,25 @@ pub fn read_back(spec: &v1::ServiceSpec, catalog: &Catalog) -> Value {
         set_if_absent(&mut json, &format!("{CONTAINER}/Privileges/{key}"), Value::Null);
     }
     json
+}
+
+/// Adds the digest to the result of [`read_back`], unless the tag alone selects the same image among `images`.
+///
+/// Clients send back what they read, so scaling deploys no new image, whereas a request for the tag does.
+pub fn show_outdated_digest(json: &mut Value, spec: &v1::ServiceSpec, images: &[v1::Image]) {
+    let Some(image) = spec.task.as_ref().and_then(|task| task.container.as_ref()?.image.as_ref()) else {
+        return;
+    };
+    let reference = json!(to_docker::image_reference(image));
+    let is_current = |it: &v1::Image| it.digest == image.digest && names_image(&json!(it.name), &reference);
+    let keeps_spelling = image.digest.is_empty() || has_digest(json) || images.iter().any(is_current);
+    if let Some(shown) = json.pointer_mut(IMAGE).filter(|_| !keeps_spelling) {
+        *shown = reference;
+    }
+}
+
+fn has_digest(spec: &Value) -> bool {
+    spec.pointer(IMAGE).and_then(Value::as_str).is_some_and(|image| image.contains('@'))
 }
 
 /// Whether `sent` is a spelling of the `stored` image, with or without its digest.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bollard_stubs::models as docker;
 use serde::{Deserialize, Serialize};
-use swarm_model::SpreadBy;
+use swarm_model::{Constraint, ConstraintError};
 use swarm_proto::v1;
 
 use super::container_spec::{convert_container, in_current_order, log_driver};
@@ -43,7 +43,7 @@ pub fn service_spec(
     template.networks = template.networks.filter(|networks| !networks.is_empty()).or(networks);
     let docker::EndpointSpec { mode: endpoint_mode, ports } = endpoint_spec.unwrap_or_default();
     let is_dnsrr = endpoint_mode == Some(docker::EndpointSpecModeEnum::DNSRR);
-    let mut spec = v1::ServiceSpec {
+    Ok(v1::ServiceSpec {
         name: name.filter(|name| !name.is_empty()).unwrap_or(current.name),
         labels: sorted_map(labels),
         mode: Some(convert_service_mode(mode.unwrap_or_default(), current.mode)?),
@@ -53,32 +53,7 @@ pub fn service_spec(
         rollback: rollback_config.map(|config| update_policy(config, current.rollback)).transpose()?,
         endpoint_mode: if is_dnsrr { v1::EndpointMode::Dnsrr } else { v1::EndpointMode::Vip }.into(),
         ..current
-    };
-    drop_contradictions(&mut spec, warnings);
-    Ok(spec)
-}
-
-/// Replaces the combinations that Docker accepts and the managers reject with what they mean in Docker.
-fn drop_contradictions(spec: &mut v1::ServiceSpec, warnings: &mut Warnings) {
-    use v1::restart_policy::Condition;
-    use v1::service_mode::Mode;
-    use v1::update_policy::FailureAction;
-    if let Some(policy) = spec.rollback.as_mut().filter(|it| it.failure_action() == FailureAction::Rollback) {
-        policy.set_failure_action(FailureAction::Pause);
-        warnings.push("a rollback cannot be rolled back, so a failed rollback is paused");
-    }
-    let (mode, Some(task)) = (spec.mode.and_then(|mode| mode.mode), &mut spec.task) else { return };
-    if let (Some(Mode::Global(_) | Mode::GlobalJob(_)), Some(placement)) = (mode, &mut task.placement)
-        && std::mem::take(&mut placement.max_replicas_per_node) != 0
-    {
-        warnings.push("--replicas-max-per-node has no effect on a global service");
-    }
-    // Docker never restarts a job's completed task either.
-    if let (Some(Mode::ReplicatedJob(_) | Mode::GlobalJob(_)), Some(restart)) = (mode, &mut task.restart)
-        && restart.condition() == Condition::Any
-    {
-        restart.set_condition(Condition::OnFailure);
-    }
+    })
 }
 
 fn update_policy(
@@ -346,6 +321,22 @@ fn restart_policy(
     })
 }
 
+/// Docker accepts a well-formed key that it does not know, and finds no node for it with either operator.
+fn convert_constraint(text: String, warnings: &mut Warnings) -> String {
+    let is_well_formed =
+        |key: &str| key.len() > 1 && key.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
+    match Constraint::parse(&text) {
+        // Remove spaces as the managers do, so that a constraint keeps its place in the list.
+        Ok(constraint) => constraint.to_string(),
+        Err(ref error @ ConstraintError::UnknownKey { ref key, .. }) if is_well_formed(key.as_str()) => {
+            warnings.push(format!("no node can run the tasks, which stay pending: {error}"));
+            format!("node.id==(unknown key {key})")
+        }
+        // The managers report the error.
+        Err(_) => text,
+    }
+}
+
 fn convert_placement(
     placement: docker::TaskSpecPlacement,
     current: v1::Placement,
@@ -356,17 +347,10 @@ fn convert_placement(
     let mut spreads = Vec::new();
     for docker::TaskSpecPlacementPreferences { spread } in preferences.unwrap_or_default() {
         let docker::TaskSpecPlacementSpread { spread_descriptor } = spread.unwrap_or_default();
-        let text = format!("spread={}", str_or_empty(&spread_descriptor));
-        match SpreadBy::parse(&text) {
-            Ok(SpreadBy::NodeLabel(_) | SpreadBy::EngineLabel(_)) => spreads.push(text),
-            Ok(SpreadBy::Other(_)) | Err(_) => warnings.push(format!(
-                "placement preference {text:?} has no effect: tasks spread only by node.labels.KEY or engine.labels.KEY"
-            )),
-        }
+        spreads.push(format!("spread={}", str_or_empty(&spread_descriptor)));
     }
-    // Remove spaces as the managers do, so that a constraint keeps its place in the list.
-    let respell = |text: String| swarm_model::Constraint::parse(&text).map_or(text, |it| it.to_string());
-    let constraints = constraints.into_iter().flatten().map(respell).collect();
+    let constraints =
+        constraints.into_iter().flatten().map(|text| convert_constraint(text, warnings)).collect();
     Ok(v1::Placement {
         constraints: in_current_order(constraints, &current.constraints),
         preferences: spreads,

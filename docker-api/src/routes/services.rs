@@ -11,7 +11,9 @@ use crate::cluster::Cluster;
 use crate::container::is_standalone;
 use crate::error::{Error, Result};
 use crate::response::{created, empty, json};
-use crate::service_as_sent::{Conversion, insert_defaults, items, read_back, set_if_absent};
+use crate::service_as_sent::{
+    Conversion, insert_defaults, items, read_back, set_if_absent, show_outdated_digest,
+};
 use crate::to_docker::Catalog;
 use crate::{from_docker, lazy_image, to_docker};
 
@@ -27,7 +29,9 @@ pub fn mode_name(service: &v1::Service) -> &'static str {
 
 pub async fn list(call: ApiCall) -> Result {
     let filters = call.filters(&["id", "name", "label", "mode", "runtime"])?;
-    let (services, catalog) = tokio::try_join!(call.cluster().list_services(), call.cluster().catalog())?;
+    let cluster = call.cluster();
+    let (services, catalog, images) =
+        tokio::try_join!(cluster.list_services(), cluster.catalog(), cluster.list_images())?;
     let matches = |service: &&v1::Service| {
         !is_standalone(service)
             && filters.matches_prefix("id", &service.id)
@@ -38,7 +42,7 @@ pub async fn list(call: ApiCall) -> Result {
             })
     };
     let with_status = call.query_flag("status");
-    let convert = |service| to_json(call.cluster(), service, &catalog, with_status);
+    let convert = |service| to_json(cluster, service, &catalog, &images, with_status);
     json(services.iter().filter(matches).map(convert).collect::<Vec<_>>())
 }
 
@@ -50,19 +54,26 @@ pub fn spec_json(cluster: &Cluster, spec: &v1::ServiceSpec, catalog: &Catalog) -
     read_back(spec, catalog)
 }
 
-fn to_json(cluster: &Cluster, service: &v1::Service, catalog: &Catalog, with_status: bool) -> Value {
+fn to_json(
+    cluster: &Cluster,
+    service: &v1::Service,
+    catalog: &Catalog,
+    images: &[v1::Image],
+    with_status: bool,
+) -> Value {
     let mut converted = to_docker::service(service, catalog);
     converted.service_status.take_if(|_| !with_status);
     converted.spec = None;
     let mut object = json!(converted);
     set_if_absent(&mut object, "/ServiceStatus/CompletedTasks", json!(0));
-    // Only `previous_spec` is redacted, and older managers send no other.
-    let previous = service.spec_before_update.as_ref().filter(|_| !cluster.is_restricted);
+    // Older managers send only `previous_spec`.
+    let previous = service.spec_before_update.as_ref();
     for (key, spec) in
         [("Spec", service.spec.as_ref()), ("PreviousSpec", previous.or(service.previous_spec.as_ref()))]
     {
         if let Some(spec) = spec {
             object[key] = spec_json(cluster, spec, catalog);
+            show_outdated_digest(&mut object[key], spec, images);
         }
     }
     let endpoint = object["Spec"]["EndpointSpec"].clone();
@@ -85,8 +96,10 @@ fn to_json(cluster: &Cluster, service: &v1::Service, catalog: &Catalog, with_sta
 }
 
 pub async fn inspect(call: ApiCall) -> Result {
-    let (service, catalog) = tokio::try_join!(call.cluster().service(&call.id), call.cluster().catalog())?;
-    let mut object = to_json(call.cluster(), &service, &catalog, false);
+    let cluster = call.cluster();
+    let (service, catalog, images) =
+        tokio::try_join!(cluster.service(&call.id), cluster.catalog(), cluster.list_images())?;
+    let mut object = to_json(cluster, &service, &catalog, &images, false);
     if let Some(spec) = service.spec.as_ref().filter(|_| call.query_flag("insertDefaults")) {
         insert_defaults(&mut object["Spec"], spec, &catalog);
     }

@@ -78,6 +78,7 @@ fn other_options() -> Vec<(&'static str, Value, bool)> {
         ("T/Resources/MemorySwappiness", json!(5), true),
         ("T/Resources/Reservations/GenericResources", json!([{"NamedResourceSpec": {"Kind": "gpu", "Value": "a"}}]), true),
         ("T/Placement/Constraints", json!(["node.role == manager", "node.labels.a != b"]), false),
+        ("T/Placement/Constraints", json!(["node.rol != manager"]), true),
         ("T/Placement/Preferences", json!([{"Spread": {"SpreadDescriptor": "node.hostname"}}]), true),
         ("T/Placement/Platforms", json!([{"Architecture": "x86_64", "OS": "linux"}]), true),
         ("T/LogDriver", json!({"Options": {"max-size": "1m"}}), true),
@@ -142,13 +143,17 @@ fn container(spec: &mut v1::ServiceSpec) -> &mut v1::ContainerSpec {
 /// Stores a request as the managers do. A tag resolves to `digest`.
 fn store(sent: &Value, current: &v1::ServiceSpec, digest: &str) -> (v1::ServiceSpec, Vec<String>) {
     let parsed = go_json::from_slice(sent.to_string().as_bytes()).unwrap();
-    let (spec, warnings) = Conversion::new(parsed, current, &catalog()).unwrap().finish(
+    let (spec, mut warnings) = Conversion::new(parsed, current, &catalog()).unwrap().finish(
         current,
         &catalog(),
         ApiVersion::CURRENT,
     );
     let mut stored =
         swarm_model::ServiceSpec::try_from(spec).unwrap_or_else(|error| panic!("{error}: {sent}"));
+    let known = swarm_model::ServiceSpec::try_from(current.clone())
+        .map(|it| it.ineffective_settings())
+        .unwrap_or_default();
+    warnings.extend(stored.ineffective_settings().into_iter().filter(|it| !known.contains(it)));
     let image = &mut stored.task.container.image;
     if image.digest.is_none() {
         image.digest = Some(image.name.split_once('@').map_or(digest, |(_, pinned)| pinned).to_owned());
@@ -172,10 +177,10 @@ fn a_spec_reads_back_as_sent_and_sending_it_again_changes_nothing() {
         let sent = request(options.iter().filter(|_| random.random_bool(share)).cloned());
         let (stored, _) = create(&sent);
         assert_eq!(read_back(&stored, &catalog()), sent, "seed {seed}");
-        assert_eq!(store(&sent, &stored, "sha256:2"), (stored.clone(), Vec::new()), "seed {seed}");
+        assert_eq!(store(&sent, &stored, "sha256:1"), (stored.clone(), Vec::new()), "seed {seed}");
         let mut with_defaults = sent;
         insert_defaults(&mut with_defaults, &stored, &catalog());
-        let (rewritten, _) = store(&with_defaults, &stored, "sha256:2");
+        let (rewritten, _) = store(&with_defaults, &stored, "sha256:1");
         assert_eq!(
             v1::ServiceSpec { docker_as_sent: stored.docker_as_sent.clone(), ..rewritten },
             stored,
@@ -231,11 +236,23 @@ fn later_changes_are_never_hidden() {
 }
 
 #[test]
-fn only_a_forced_update_resolves_an_unchanged_tag_again() {
+fn a_moved_tag_is_deployed_only_by_a_request_for_the_tag() {
     let (stored, _) = create(&request([]));
-    for (option, digest) in [(("C/User", json!("u")), "sha256:1"), (("T/ForceUpdate", json!(1)), "sha256:2")]
-    {
-        let (mut updated, _) = store(&request([option]), &stored, "sha256:2");
-        assert_eq!(container(&mut updated).image.as_ref().unwrap().digest, digest);
+    for (digest, expected) in [("sha256:1", "app:1"), ("sha256:2", "app:1@sha256:1")] {
+        let image =
+            v1::Image { name: "docker.io/library/app:1".into(), digest: digest.into(), ..Default::default() };
+        let mut shown = read_back(&stored, &catalog());
+        show_outdated_digest(&mut shown, &stored, &[image]);
+        assert_eq!(shown.pointer(IMAGE), Some(&json!(expected)));
+        for (sent, deployed) in [(shown, "sha256:1"), (request([]), digest)] {
+            let (mut updated, _) = store(&sent, &stored, digest);
+            assert_eq!(container(&mut updated).image.as_ref().unwrap().digest, deployed);
+        }
     }
+}
+
+#[test]
+fn an_unknown_constraint_key_matches_no_node() {
+    let (stored, _) = create(&request([("T/Placement/Constraints", json!(["node.rol!=manager"]))]));
+    assert_eq!(stored.task.unwrap().placement.unwrap().constraints, ["node.id==(unknown key node.rol)"]);
 }
