@@ -13,8 +13,14 @@ use tonic::Status;
 use tonic::body::Body;
 
 /// In the agents' status texts, a probe's output follows the first ": " from one of these phrases on.
-const PROBE_PHRASES: [&str; 5] =
-    ["not healthy yet: ", "not healthy within ", "health check failed", "unhealthy: ", "hook failed: "];
+const PROBE_PHRASES: [&str; 6] = [
+    "not healthy yet: ",
+    "not healthy within ",
+    "health check failed",
+    "unhealthy: ",
+    "hook failed: ",
+    "pre-backup command failed",
+];
 /// A gRPC message starts with a compression flag and its length.
 const HEADER_BYTES: usize = 5;
 
@@ -35,6 +41,8 @@ pub(super) fn rewrite_for(operation: &str) -> Option<Rewrite> {
         "TaskStreams/Top" => rewrite::<v1::FromTask>,
         "Tasks/Get" => rewrite::<v1::Task>,
         "Tasks/List" => rewrite::<v1::ListTasksResponse>,
+        "Volumes/Get" => rewrite::<v1::Volume>,
+        "Volumes/List" => rewrite::<v1::ListVolumesResponse>,
         "Watch/Watch" => rewrite::<v1::WatchEvent>,
         _ => return None,
     })
@@ -134,6 +142,9 @@ status_fields! {
     v1::stack::Revision { summary, reason }
     v1::Stack { message, revisions }
     v1::ListStacksResponse { stacks }
+    v1::BackupSchedule { failure }
+    v1::Volume { backups }
+    v1::ListVolumesResponse { volumes }
     v1::EventDetails { brief }
     v1::Event { difference, details }
     v1::Problem { state, cause, change }
@@ -185,6 +196,10 @@ mod tests {
             (
                 "slot 1: exit code 137: unhealthy: exit code 4: a: hunter2",
                 "slot 1: exit code 137: unhealthy: exit code 4",
+            ),
+            (
+                "the pre-backup command failed with exit code 2: hunter2",
+                "the pre-backup command failed with exit code 2",
             ),
             ("pre-stop hook failed: exit code 12: unhealthy: hunter2", "pre-stop hook failed: exit code 12"),
             (

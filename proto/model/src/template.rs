@@ -177,17 +177,21 @@ impl<'a> TemplateContext<'a> {
 
     /// Returns the context of a hypothetical task of this service, to find template errors before any task exists.
     pub fn example(spec: &'a ServiceSpec) -> Self {
+        Self { literal_text: spec.task.container.literal_text, ..Self::example_of(&spec.name, &spec.labels) }
+    }
+
+    fn example_of(service_name: &'a str, service_labels: &'a BTreeMap<String, String>) -> Self {
         Self {
             service: ServiceId::from_u128(1),
-            service_name: &spec.name,
-            service_labels: &spec.labels,
+            service_name,
+            service_labels,
             task: TaskId::from_u128(1),
             slot: 1,
             node: NodeId::from_u128(1),
             hostname: "node-1",
             os: "linux",
             arch: "amd64",
-            literal_text: spec.task.container.literal_text,
+            literal_text: false,
         }
     }
 
@@ -233,12 +237,19 @@ impl<'a> TemplateContext<'a> {
         template.expand_with(&self.template_values()).map_err(with_task_fields)
     }
 
-    /// Whether `text` is a valid template that uses a task's fields, rather than a template of another program.
+    /// Whether `text` is a valid template that uses only a task's fields, and so is not for another program.
     pub fn is_task_template(text: &str) -> bool {
         let actions = text.split("{{").skip(1).filter_map(|rest| Some(rest.split_once("}}")?.0));
         let mut words = actions.flat_map(|action| action.split([' ', '(', '$']));
-        words.any(|word| [".Node.", ".Service.", ".Task."].iter().any(|field| word.starts_with(field)))
-            && Template::parse(text).is_ok()
+        if !words.any(|word| [".Node.", ".Service.", ".Task."].iter().any(|field| word.starts_with(field))) {
+            return false;
+        }
+        // The service may have any label.
+        let is_end = |c: char| !c.is_alphanumeric() && c != '_';
+        let keys = text.split(".Labels.").skip(1).filter_map(|rest| rest.split(is_end).next());
+        let labels: BTreeMap<_, _> = keys.map(|key| (key.to_owned(), String::new())).collect();
+        let expanded = TemplateContext::example_of("service", &labels).expand(text);
+        !matches!(expanded, Err(TemplateError::Syntax { .. } | TemplateError::UnknownField { .. }))
     }
 
     /// Checks that the content of a secret or config is a valid template.

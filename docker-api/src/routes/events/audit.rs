@@ -62,7 +62,9 @@ impl Translator {
         if container.is_standalone() {
             self.standalone.insert(container.id().to_owned());
         }
-        if self.cluster.sees_node(node) && (container.is_standalone() || !node.is_empty()) {
+        // A visible container that starts again stays visible while its new task waits for a node.
+        let is_waiting = node.is_empty() && self.containers.contains_key(container.id());
+        if (is_waiting || self.cluster.sees_node(node)) && (container.is_standalone() || !node.is_empty()) {
             self.containers.insert(container.id().to_owned(), container.clone());
         } else {
             self.containers.remove(container.id());
@@ -71,8 +73,11 @@ impl Translator {
 
     pub fn translate_change(&mut self, change: &ContainerChange) -> Vec<Event> {
         let Some(container) = change.after.as_ref().or(change.before.as_ref()) else { return Vec::new() };
-        let before = self.containers.remove(container.id());
-        change.after.iter().for_each(|after| self.track(after));
+        let before = self.containers.get(container.id()).cloned();
+        match &change.after {
+            Some(after) => self.track(after),
+            None => _ = self.containers.remove(container.id()),
+        }
         let change = ContainerChange { before, after: self.containers.get(container.id()).cloned() };
         let events = container_events(&change, self.restarting.contains(container.task_id()));
         if change.after.is_none() || events.iter().any(|event| event.action == "restart") {

@@ -139,4 +139,5 @@ fn a_caller_with_node_scope_gets_no_events_of_other_nodes() {
     let mut translator = Translator::new(cluster().with_node_scope(), []);
     assert_eq!(change_to(&mut translator, running(|task| task.node_id = "other".to_owned())), "");
     assert_eq!(change_to(&mut translator, running(|_| {})), "create, connect, start");
+    assert_eq!(change_to(&mut translator, running(|task| task.node_id.clear())), "");
 }

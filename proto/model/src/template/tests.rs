@@ -112,6 +112,19 @@ fn task_templates_give_what_docker_swarm_gives() {
 }
 
 #[test]
+fn a_template_with_fields_of_another_program_is_not_a_task_template() {
+    for (text, expected) in [
+        ("{{if .Service.Labels.tier}}{{.Task.Slot}}{{end}}", true),
+        ("{{.Node.Hostname}} {{.Status}}", false),
+        ("{{.Service.Labels.tier}} {{.Status}}", false),
+        ("{{range .Service.Tags}}{{.}}{{end}}", false),
+        ("{{.Node.ID}}{{", false),
+    ] {
+        assert_eq!(TemplateContext::is_task_template(text), expected, "{text}");
+    }
+}
+
+#[test]
 fn file_templates_can_use_other_files_and_variables() {
     let usage = |kind, name: &str, target| FileUse {
         file: FileKey { kind, name: name.to_owned(), version: 1 },
