@@ -36,10 +36,6 @@ pub fn record_of(sent: &impl Serialize, canonical: &impl Serialize) -> String {
     record(&to_json(sent), &to_json(canonical))
 }
 
-pub fn record_exact_of(sent: &impl Serialize, canonical: &impl Serialize) -> String {
-    record_exact(&to_json(sent), &to_json(canonical))
-}
-
 /// Puts the client's values back. Any deployer can store a record through gRPC, so an invalid one has no effect.
 pub fn restore(canonical: &mut Value, record: &str) {
     let differences: Vec<Difference> = serde_json::from_str(record).unwrap_or_default();

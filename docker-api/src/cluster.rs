@@ -106,8 +106,10 @@ impl Cluster {
         let tasks = self.tasks().list(request).await?.into_inner().tasks;
         services.retain(|service| {
             let own = tasks.iter().filter(|task| task.service_id == service.id);
-            // A container without a task stays visible, so that its creator can start it.
-            !is_standalone(service) || newest_task(own).is_none_or(|task| self.sees_node(&task.node_id))
+            // A container without a node stays visible, so that its creator can start it.
+            !is_standalone(service)
+                || newest_task(own)
+                    .is_none_or(|task| task.node_id.is_empty() || self.sees_node(&task.node_id))
         });
         Ok(services)
     }

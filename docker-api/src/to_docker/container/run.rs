@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 
 use bollard_stubs::models as docker;
 use serde_json::{Value, json};
+use swarm_model::standalone::{BRIDGE_LABEL, is_on_bridge};
 use swarm_model::{ContainerSpec, parse_exposed_ports};
 use swarm_proto::v1;
 
@@ -18,9 +19,6 @@ use crate::to_docker::{
     split_tag, to_hash_map, to_seconds, to_signed,
 };
 
-/// A service label for whether a container is on the default bridge. Without it, only a container without networks is.
-pub const BRIDGE_LABEL: &str = "swarm.docker-bridge";
-pub const BRIDGE_CONNECTED: &str = "connected";
 /// The MAC address of every gateway interface whose spec sets none.
 pub const GATEWAY_MAC: &str = "02:fe:00:00:00:02";
 pub const DEFAULT_SHM_BYTES: i64 = 64 << 20;
@@ -303,8 +301,7 @@ pub fn network_names(spec: &v1::ServiceSpec) -> Vec<String> {
     if options.host_network || options.no_network {
         return vec![network_mode(options)];
     }
-    let is_on_bridge =
-        spec.labels.get(BRIDGE_LABEL).map_or(options.networks.is_empty(), |it| it == BRIDGE_CONNECTED);
+    let is_on_bridge = is_on_bridge(spec.labels.get(BRIDGE_LABEL), !options.networks.is_empty());
     let names = options.networks.iter().map(|network| network.name.clone());
     names.chain(is_on_bridge.then(|| BRIDGE_NETWORK.to_owned())).collect()
 }

@@ -1,6 +1,8 @@
 //! Requires the admin role to create, change or enter a container that has root access to its node.
 
-use swarm_model::{ContainerSpec, HostAccess, OperatorRole, Service, ServiceSpec, TaskId, TaskSpec};
+use swarm_model::{
+    ContainerSpec, HostAccess, OperatorRole, STANDALONE_LABEL, Service, ServiceSpec, TaskId, TaskSpec,
+};
 
 use super::Admission;
 use crate::views::ApiError;
@@ -96,8 +98,9 @@ fn keeps_containers(current: &ServiceSpec, new: &ServiceSpec) -> bool {
         // These fields choose which task gets a connection, not who can connect.
         endpoint_mode: _,
         session_affinity: _,
-        // Only Docker clients read these fields.
-        docker_as_sent: _,
+        // Tools with the admin role recreate a standalone container from its record of spellings.
+        docker_as_sent,
+        // Only Docker clients read this field.
         exposed_ports: _,
     } = new;
     let TaskSpec {
@@ -113,4 +116,7 @@ fn keeps_containers(current: &ServiceSpec, new: &ServiceSpec) -> bool {
     (container, labels, ports) == (&current.task.container, &current.labels, &current.ports)
         && (name, routes) == (&current.name, &current.routes)
         && (current.follow_tag || !follow_tag)
+        && (!labels.contains_key(STANDALONE_LABEL)
+            || docker_as_sent.is_empty()
+            || *docker_as_sent == current.docker_as_sent)
 }

@@ -255,7 +255,8 @@ fn volume_options_without_effect_cause_a_note() {
             "services: {{web: {{image: web, volumes: ['v:/v']}}}}\nvolumes: {{v: {{driver_opts: {{{options}}}}}}}"
         );
         let files = MemoryFiles([("/app/compose.yaml".to_owned(), text)].into());
-        let stack = Stack::new(&open(&request(), &files).unwrap(), &|_, _| LocalPathKind::Missing).unwrap();
+        let stack =
+            Stack::new(&open(&request(), &files).unwrap(), &|_: &str, _| LocalPathKind::Missing).unwrap();
         assert_eq!(stack.notes.iter().any(|note| note.key == "volumes.v.driver_opts"), has_note, "{options}");
     }
 }
