@@ -6,7 +6,7 @@ use rustix::process::Signal;
 use swarm_test_support::BoundedChild;
 use swarm_tests::e2e::{Options, signal};
 
-use super::{IDLE, Shell, request, start, tool};
+use super::{IDLE, Shell, request, start};
 use crate::operators::token;
 
 /// Every path in the router's source, so that a new endpoint is tested too.
