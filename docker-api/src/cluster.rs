@@ -17,8 +17,8 @@ use tonic::body::Body;
 use tower::{BoxError, Service, ServiceExt};
 
 use crate::catalog::Catalog;
-use crate::container::{is_standalone, newest_task};
 use crate::error::{Error, Result, none_if_not_found};
+use crate::standalone::{is_standalone, newest_task};
 
 /// The gRPC message size limit. It is high because a list response is one message, even in a large cluster.
 const MAX_MESSAGE_BYTES: usize = 256 << 20;

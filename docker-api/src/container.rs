@@ -11,10 +11,8 @@ use swarm_proto::v1;
 
 use crate::cluster::{Cluster, FullTask};
 use crate::error::{Error, Result, none_if_not_found};
+use crate::standalone::{is_auto_removed, is_standalone, never_started, newest_task, service_label};
 
-/// The values of [`STANDALONE_LABEL`].
-pub const LABEL_VALUE_KEEP: &str = "keep";
-pub const LABEL_VALUE_AUTO_REMOVE: &str = "auto-remove";
 pub const COMPOSE_PROJECT_LABEL: &str = "com.docker.compose.project";
 const NOT_STARTED_EXIT_CODE: i32 = 128;
 
@@ -57,30 +55,6 @@ impl ContainerState {
             Self::Exited => "exited",
         }
     }
-}
-
-pub fn service_label<'a>(service: &'a v1::Service, name: &str) -> Option<&'a str> {
-    service.spec.as_ref()?.labels.get(name).map(String::as_str)
-}
-
-pub fn is_standalone(service: &v1::Service) -> bool {
-    service_label(service, STANDALONE_LABEL).is_some()
-}
-
-pub fn is_auto_removed(service: &v1::Service) -> bool {
-    service_label(service, STANDALONE_LABEL) == Some(LABEL_VALUE_AUTO_REMOVE)
-}
-
-pub fn newest_task<'a>(tasks: impl IntoIterator<Item = &'a v1::Task>) -> Option<&'a v1::Task> {
-    tasks.into_iter().max_by_key(|task| task.meta.map(|meta| meta.created_at))
-}
-
-/// Whether the task was stopped before its first start. Such a task is not a run of a standalone container.
-pub fn never_started(task: &v1::Task) -> bool {
-    task.status.as_ref().is_some_and(|status| {
-        let has_run = status.exit_code.is_some() || status.ran_micros.is_some();
-        status.state() == v1::TaskState::Shutdown && !has_run && status.error.is_empty()
-    })
 }
 
 fn newest_run(tasks: &[v1::Task]) -> Option<&v1::Task> {

@@ -14,12 +14,13 @@ mod volume;
 use std::collections::{BTreeMap, HashMap};
 
 use crate::error::{Error, Result};
+pub use crate::to_docker::str_or_empty;
 pub use network::network_request;
 pub use older_clients::keep_unknown_fields;
 pub use options::Warnings;
 pub use run::{
-    RunContext, RunRequest, add_endpoint, cpu_limit, is_covered_by, parse_link, recreated_spec,
-    restart_policy, standalone_service,
+    RunContext, RunRequest, add_endpoint, cpu_limit, is_covered_by, recreated_spec, restart_policy,
+    standalone_service,
 };
 pub use service::{SentServiceSpec, service_spec};
 pub use volume::{ANONYMOUS_VOLUME_LABEL, apply_driver_options, volume_request};
@@ -54,11 +55,6 @@ pub fn reject_if_set(options: &[(&str, bool)]) -> Result<()> {
         Some((option, _)) => Err(Error::invalid(format!("{option} is not supported by this cluster"))),
         None => Ok(()),
     }
-}
-
-/// Returns the string form of an optional value, or an empty string.
-pub fn str_or_empty(value: &Option<impl AsRef<str>>) -> &str {
-    value.as_ref().map_or("", AsRef::as_ref)
 }
 
 pub fn generated_name(kind: &str) -> String {

@@ -22,6 +22,7 @@ mod routes;
 mod server;
 mod service_as_sent;
 mod sessions;
+mod standalone;
 mod stored_image;
 mod swarm_settings;
 mod task_stream;

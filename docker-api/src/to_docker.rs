@@ -68,3 +68,8 @@ pub(crate) fn to_hash_map(entries: &BTreeMap<String, String>) -> HashMap<String,
 pub(crate) fn object_version(index: u64) -> Option<docker::ObjectVersion> {
     Some(docker::ObjectVersion { index: Some(index) })
 }
+
+/// Returns the string form of an optional value, or an empty string.
+pub fn str_or_empty(value: &Option<impl AsRef<str>>) -> &str {
+    value.as_ref().map_or("", AsRef::as_ref)
+}

@@ -11,8 +11,9 @@ use tokio::time::Instant;
 use tonic::Streaming;
 
 use crate::cluster::Cluster;
-use crate::container::{Container, is_standalone, never_started, newest_task};
+use crate::container::Container;
 use crate::error::{Error, Result};
+use crate::standalone::{is_standalone, never_started, newest_task};
 
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);

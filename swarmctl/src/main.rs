@@ -11,6 +11,7 @@ mod certificate_renewal;
 mod cli;
 mod client;
 mod commands;
+mod config_directory;
 mod context;
 mod detach_keys;
 mod docker_hints;

@@ -15,14 +15,14 @@ use swarm_proto::v1;
 use swarm_proto::v1::mount::Kind;
 
 pub use self::host::{cpu_limit, restart_policy};
-pub use self::links::parse_link;
 pub use self::networks::add_endpoint;
 pub use self::request::RunRequest;
 use super::container_spec::container_spec;
 use super::mount::{parse_tmpfs_flag, parse_volume_flag, warn_mount};
 use super::{Warnings, is_set, sorted_map, str_or_empty, to_unsigned};
-use crate::container::{Container, LABEL_VALUE_AUTO_REMOVE, LABEL_VALUE_KEEP, STANDALONE_LABEL};
+use crate::container::{Container, STANDALONE_LABEL};
 use crate::error::{Error, Result};
+use crate::standalone::{LABEL_VALUE_AUTO_REMOVE, LABEL_VALUE_KEEP};
 use crate::to_docker::Catalog;
 use crate::to_docker::container::run::{canonical_image_name, stored_form};
 

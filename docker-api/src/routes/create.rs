@@ -172,7 +172,7 @@ pub async fn name_conflict_error(cluster: &Cluster, name: &str) -> Option<Error>
 
 /// Removes exited `--rm` containers that outlived the API server process that started them.
 async fn remove_abandoned_containers(cluster: &Cluster) -> Result<()> {
-    for service in cluster.list_services().await?.into_iter().filter(crate::container::is_auto_removed) {
+    for service in cluster.list_services().await?.into_iter().filter(crate::standalone::is_auto_removed) {
         if let Some(container) = none_if_not_found(Container::find(cluster, &service.id).await)?
             && container.state() == ContainerState::Exited
             && Duration::from_micros(now_micros().saturating_sub(container.status().at)) > OUTPUT_READ_TIMEOUT

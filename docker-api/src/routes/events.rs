@@ -18,10 +18,10 @@ use self::containers::container_events;
 use self::event::{Event, FILTER_KEYS};
 use crate::call::ApiCall;
 use crate::cluster::Cluster;
-use crate::container::is_standalone;
 use crate::error::{Error, Result, none_if_not_found};
 use crate::filters::Filters;
 use crate::response::{self, JSON_CONTENT_TYPE, Output};
+use crate::standalone::is_standalone;
 use crate::to_docker::now_micros;
 use crate::watch::{ContainerChange, Watch, reconnect};
 

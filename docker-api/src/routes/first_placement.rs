@@ -11,8 +11,9 @@ use tokio::time::Instant;
 
 use super::lifecycle::{PLACEMENT_TIMEOUT, edit_service};
 use crate::cluster::Cluster;
-use crate::container::{Container, ContainerState, newest_task};
+use crate::container::{Container, ContainerState};
 use crate::error::{Error, Result};
+use crate::standalone::newest_task;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 

@@ -12,10 +12,11 @@ use tonic::Code;
 
 use crate::call::ApiCall;
 use crate::cluster::Cluster;
-use crate::container::{Container, ContainerState, is_standalone};
+use crate::container::{Container, ContainerState};
 use crate::error::{Error, Result, none_if_not_found};
 use crate::from_docker::{self, str_or_empty};
 use crate::response::{created, empty, json};
+use crate::standalone::is_standalone;
 use crate::to_docker::{self, BRIDGE_NETWORK, HOST_NETWORK, NONE_NETWORK};
 
 /// How long to wait for the tasks of removed services to stop. `docker stack rm` removes networks right after services.

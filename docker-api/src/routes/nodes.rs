@@ -6,7 +6,7 @@ use swarm_proto::v1;
 
 use super::services::precondition_error;
 use super::swarm::done_with_warnings;
-use super::system::{controls_cluster, machine_name};
+use super::system::machine_name;
 use crate::call::ApiCall;
 use crate::error::{Error, Result};
 use crate::from_docker::{Warnings, is_set, sorted_map, str_or_empty};
@@ -51,7 +51,7 @@ pub async fn inspect(call: ApiCall) -> Result {
     let (node, settings) = tokio::try_join!(cluster.node(&call.id), cluster.settings())?;
     let mut converted = describe(&node, &settings);
     // A client that `/info` grants control expects its own node to have a manager status.
-    if cluster.node_id.as_ref() == Some(&node.id) && controls_cluster(cluster, &node) {
+    if cluster.node_id.as_ref() == Some(&node.id) {
         converted.manager_status.get_or_insert(docker::ManagerStatus {
             leader: Some(false),
             reachability: Some(docker::Reachability::UNKNOWN),

@@ -8,12 +8,12 @@ use swarm_proto::v1;
 use super::{registry_auth, storage};
 use crate::call::ApiCall;
 use crate::cluster::Cluster;
-use crate::container::is_standalone;
 use crate::error::{Error, Result};
 use crate::response::{created, empty, json};
 use crate::service_as_sent::{
     Conversion, insert_defaults, items, read_back, set_if_absent, show_outdated_digest,
 };
+use crate::standalone::is_standalone;
 use crate::to_docker::Catalog;
 use crate::{from_docker, lazy_image, to_docker};
 

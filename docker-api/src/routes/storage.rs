@@ -8,9 +8,10 @@ use swarm_proto::v1::mount::Kind;
 
 use super::volumes::find_settled;
 use crate::cluster::Cluster;
-use crate::container::{COMPOSE_PROJECT_LABEL, service_label};
+use crate::container::COMPOSE_PROJECT_LABEL;
 use crate::error::{Error, Result};
 use crate::from_docker::apply_driver_options;
+use crate::standalone::service_label;
 
 /// Docker Compose sets this label on every container to the project's directory on the client.
 const PROJECT_DIRECTORY_LABEL: &str = "com.docker.compose.project.working_dir";

@@ -5,7 +5,6 @@ use std::collections::{BTreeSet, HashMap};
 use axum::http::header::CACHE_CONTROL;
 use axum::response::IntoResponse;
 use bollard_stubs::models as docker;
-use swarm_model::OperatorRole;
 use swarm_proto::v1;
 
 use crate::call::{ApiCall, ApiVersion};
@@ -64,11 +63,6 @@ pub fn machine_name(arch: &str) -> String {
         other => other,
     }
     .to_owned()
-}
-
-/// The value of `ControlAvailable`. A task that may deploy has control on a worker too, because `docker stack` needs it.
-pub fn controls_cluster(cluster: &Cluster, node: &v1::Node) -> bool {
-    node.manager_status() != v1::ManagerStatus::Unspecified || cluster.role != OperatorRole::ReadOnly
 }
 
 /// Returns the fields that are the same on every node. A text is empty if nodes do not report the value.
@@ -195,7 +189,7 @@ async fn describe_cluster(
     )?;
     let node_id = node_id.unwrap_or_else(|| settings.leader_id.clone());
     let node = nodes.iter().find(|node| node.id == node_id).cloned().unwrap_or_default();
-    let (control_available, engine) = (controls_cluster(cluster, &node), node.engine.unwrap_or_default());
+    let engine = node.engine.unwrap_or_default();
     let resources = engine.resources.unwrap_or_default();
     let running = containers.iter().filter(|container| container.state().is_up()).count();
     let managers = nodes.into_iter().filter(|node| node.manager_status() != v1::ManagerStatus::Unspecified);
@@ -218,7 +212,8 @@ async fn describe_cluster(
         node_id: Some(node_id),
         node_addr: Some(engine.data_address),
         local_node_state: Some(docker::LocalNodeState::ACTIVE),
-        control_available: Some(control_available),
+        // The API serves the whole cluster on a worker too, and `docker inspect` and `docker stack` check this.
+        control_available: Some(true),
         error: Some(String::new()),
         remote_managers: Some(managers.map(peer).collect()),
         nodes: Some(settings.nodes.into()),

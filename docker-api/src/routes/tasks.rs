@@ -8,10 +8,11 @@ use swarm_proto::v1;
 use super::services::{mode_name, spec_json};
 use crate::call::ApiCall;
 use crate::cluster::{Cluster, FullTask};
-use crate::container::{Container, is_standalone};
+use crate::container::Container;
 use crate::error::Result;
 use crate::response::json;
 use crate::service_as_sent::take;
+use crate::standalone::is_standalone;
 use crate::to_docker::{self, Catalog};
 
 #[rustfmt::skip]

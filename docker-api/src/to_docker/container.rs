@@ -11,11 +11,11 @@ use swarm_model::embed_in_ipv6;
 use swarm_proto::v1;
 
 use self::run::{GATEWAY_MAC, fill_defaults};
+use super::str_or_empty;
 use super::{
     BRIDGE_NETWORK, Catalog, familiar_name, format_time, mount, non_default, now_micros, to_seconds,
 };
 use crate::container::{Container, ContainerState};
-use crate::from_docker::{parse_link, str_or_empty};
 
 pub const ZERO_TIME: &str = "0001-01-01T00:00:00Z";
 
@@ -372,4 +372,10 @@ fn format_age(since: u64) -> String {
         age @ 7_200..172_800 => format!("{} hours", age / 3_600),
         age => format!("{} days", age / 86_400),
     }
+}
+
+/// Returns the container and the alias of `NAME[:ALIAS]`, or of `/NAME:/OWN_NAME/ALIAS`, which `docker inspect` shows.
+pub fn parse_link(link: &str) -> (&str, &str) {
+    let (name, alias) = link.split_once(':').unwrap_or((link, link));
+    (name.trim_start_matches('/'), alias.rsplit('/').next().unwrap_or(alias))
 }

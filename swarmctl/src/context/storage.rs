@@ -26,24 +26,13 @@ pub struct ContextStore(PathBuf);
 impl ContextStore {
     /// Locates the directory without creating it. Fails if there is no home directory.
     pub fn open() -> Result<Self> {
-        let config = std::env::var_os("XDG_CONFIG_HOME").filter(|value| !value.is_empty()).map(PathBuf::from);
-        config
-            .or_else(|| std::env::home_dir().map(|home| home.join(".config")))
-            .map(|config| Self(config.join("swarmctl")))
-            .ok_or_else(|| {
-                Failure::failed(
-                    "cannot locate swarmctl's configuration directory: neither HOME nor XDG_CONFIG_HOME \
+        crate::config_directory::path().map(Self).ok_or_else(|| {
+            Failure::failed(
+                "cannot locate swarmctl's configuration directory: neither HOME nor XDG_CONFIG_HOME \
                  is set",
-                )
-                .hint("pass --host")
-            })
-    }
-
-    /// Creates the directory for the SSH host keys that the user's SSH configuration would discard.
-    pub fn host_key_directory(&self) -> Result<PathBuf> {
-        let directory = self.0.join("known_hosts");
-        DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
-        Ok(directory)
+            )
+            .hint("pass --host")
+        })
     }
 
     /// Returns the sorted names of all contexts.

@@ -8,7 +8,7 @@ use tokio::process::Command;
 
 use super::master::MAX_SOCKET_PATH_BYTES;
 use super::{Destination, errors};
-use crate::context::ContextStore;
+use crate::config_directory::create_host_key_directory;
 use crate::failure::Result;
 
 const OPTIONS: &[&str] = &[
@@ -58,7 +58,7 @@ impl UserConfig {
             return None;
         }
         let name = format!("{}_{}", self.get("hostname"), self.get("port")).replace('/', "_");
-        Some(ContextStore::open().ok()?.host_key_directory().ok()?.join(name))
+        Some(create_host_key_directory()?.join(name))
     }
 
     /// Returns the arguments that every `ssh` process for this host gets.

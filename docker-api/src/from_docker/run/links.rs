@@ -6,12 +6,7 @@ use swarm_proto::v1;
 use super::RunContext;
 use crate::error::Result;
 use crate::from_docker::Warnings;
-
-/// Returns the container and the alias of `NAME[:ALIAS]`, or of `/NAME:/OWN_NAME/ALIAS`, which `docker inspect` shows.
-pub fn parse_link(link: &str) -> (&str, &str) {
-    let (name, alias) = link.split_once(':').unwrap_or((link, link));
-    (name.trim_start_matches('/'), alias.rsplit('/').next().unwrap_or(alias))
-}
+use crate::to_docker::container::parse_link;
 
 pub(super) fn add_links(
     own_name: &str,

@@ -6,10 +6,10 @@ use bollard_stubs::models as docker;
 use swarm_model::standalone::{BRIDGE_CONNECTED, BRIDGE_LABEL};
 use swarm_proto::v1;
 
-use super::links::parse_link;
 use super::{RunContext, RunRequest};
 use crate::error::{Error, Result};
 use crate::from_docker::{Warnings, is_set, str_or_empty};
+use crate::to_docker::container::parse_link;
 use crate::to_docker::{BRIDGE_NETWORK, Catalog, HOST_NETWORK, NONE_NETWORK};
 
 /// Returns the name of the network that a client identified by name or ID.

@@ -6,11 +6,11 @@ use bollard_stubs::models as docker;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::links::parse_link;
 use super::networks::network_name;
 use crate::error::{Error, Result};
 use crate::from_docker::{is_set, str_or_empty};
 use crate::go_json;
+use crate::to_docker::container::parse_link;
 use crate::to_docker::container::run::is_generated_mac;
 use crate::to_docker::{Catalog, HOST_NETWORK};
 

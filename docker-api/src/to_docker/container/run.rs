@@ -11,7 +11,8 @@ use swarm_model::{ContainerSpec, parse_exposed_ports};
 use swarm_proto::v1;
 
 use crate::as_sent;
-use crate::container::{LABEL_VALUE_AUTO_REMOVE, STANDALONE_LABEL};
+use crate::container::STANDALONE_LABEL;
+use crate::standalone::LABEL_VALUE_AUTO_REMOVE;
 use crate::to_docker::container_spec::ulimit;
 use crate::to_docker::service::protocol_name;
 use crate::to_docker::{

@@ -126,11 +126,7 @@ pub static KEY_RULES: &[KeyRule<ServiceDraft>] = &[
     with_details("no-new-privileges and seccomp=unconfined are supported; custom profiles are rejected", supported("security_opt", |it, node| node.list().iter().try_for_each(|option| apply_security_opt(it, option)))),
     only_values("userns_mode", &["host"], |_, _| Ok(())),
     only_values("pid", &["host"], |it, node| { it.container().host_pid = node.text() == Some("host"); Ok(()) }),
-    approximated("ipc", "`host` is ignored, as in Docker Swarm; each container has its own IPC namespace, and other values than `private` and `shareable` are rejected", |_, node| match node.text() {
-        Some("private" | "shareable") => Ok(false),
-        Some("host") => Ok(true),
-        _ => Err(node.error("is not supported: each container has its own IPC namespace").advice(REMOVE_KEY_ADVICE)),
-    }),
+    only_values("ipc", &["private", "shareable", "host"], |it, node| { it.container().host_ipc = node.text() == Some("host"); Ok(()) }),
     rejected("uts", "containers cannot share the node's UTS namespace", "remove this key, or set `hostname` instead"),
     only_values("cgroup", &["private"], |_, _| Ok(())),
     approximated("cgroup_parent", "ignored, as in Docker Swarm; swarmd manages the cgroup hierarchy", |_, _| Ok(true)),

@@ -9,7 +9,7 @@ use super::draft::{read_pairs, text};
 use super::key_support::{
     KeyRule, apply, approximated, no_op, only_values, rejected, supported, with_details,
 };
-use super::{Content, File, Stack, Volume};
+use super::{Content, File, Note, NoteSubject, Stack, Volume};
 use crate::error::Error;
 use crate::project::Project;
 use crate::yaml_node::{Node, Value};
@@ -60,7 +60,7 @@ pub static VOLUME_RULES: &[KeyRule<VolumeDraft>] = &[
     no_op("external"),
     supported("labels", |it, node| { it.volume.labels = read_pairs(node); Ok(()) }),
     only_values("driver", &["local"], |_, _| Ok(())),
-    approximated("driver_opts", "only `type`, `device` and `o` of an NFS mount or a bind mount are applied; other options are ignored", apply_driver_options),
+    with_details("NFS mounts and bind mounts of node directories are supported; other options cause a note", supported("driver_opts", apply_driver_options)),
 ];
 
 #[rustfmt::skip]
@@ -81,6 +81,7 @@ pub static FILE_RULES: &[KeyRule<File>] = &[
 pub struct VolumeDraft {
     volume: Volume,
     kind: Option<LocalVolume>,
+    has_ignored_options: bool,
 }
 
 pub fn read(project: &Project, stack: &mut Stack) -> Result<SharedObjects, Error> {
@@ -107,6 +108,14 @@ pub fn read(project: &Project, stack: &mut Stack) -> Result<SharedObjects, Error
         let path = format!("volumes.{key}");
         apply(VOLUME_RULES, node, &mut draft, &path, &mut stack.notes)
             .map_err(|error| error.under_key(key).under_key("volumes"))?;
+        if let Some(options) = node.get("driver_opts").filter(|_| draft.has_ignored_options) {
+            stack.notes.push(Note {
+                position: options.position.clone(),
+                key: format!("{path}.driver_opts"),
+                text: "only `type`, `device` and `o` of an NFS or bind mount are applied".to_owned(),
+                subject: NoteSubject::Section(path),
+            });
+        }
         let is_stack_volume = draft.kind.is_none() && !node.is_true("external");
         let name = node.text_of("name").to_owned();
         let kind = draft
@@ -185,13 +194,13 @@ fn parse_pool_address<T: FromStr>(pool: &Node, key: &str, example: &str) -> Resu
 }
 
 /// Converts the `driver_opts` of the `local` driver, which are arguments of `mount`, to an NFS or bind mount.
-/// Returns whether an option was ignored.
-fn apply_driver_options(it: &mut VolumeDraft, node: &Node) -> Result<bool, Error> {
+fn apply_driver_options(it: &mut VolumeDraft, node: &Node) -> Result<(), Error> {
     let mut options = read_pairs(node);
     let count = options.len();
     // Without a type and a device, nothing is mounted that flags could apply to.
     let is_mount = ["type", "device"].iter().any(|key| !node.text_of(key).is_empty());
     options.retain(|key, _| is_mount && LocalVolume::KEYS.contains(&key.as_str()));
     it.kind = LocalVolume::parse(&options).map_err(|reason| node.error(format!("is invalid: {reason}")))?;
-    Ok(options.len() < count)
+    it.has_ignored_options = options.len() < count;
+    Ok(())
 }

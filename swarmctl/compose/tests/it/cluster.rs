@@ -234,7 +234,8 @@ fn pre_start_hooks_become_jobs_with_the_mounts_of_the_service() {
 }
 
 #[test]
-fn tmpfs_options_take_effect() {
+fn tmpfs_and_ipc_options_take_effect() {
+    check("ipc: host", &[("/task/container/host_ipc", "true")]);
     let tmpfs = "/task/container/mounts/0/kind/Tmpfs";
     check(
         "tmpfs: '/t:exec,uid=7,gid=8'",
@@ -252,12 +253,16 @@ fn volume_options_without_effect_cause_a_note() {
         ("type: none, o: bind, device: /a", false),
     ] {
         let text = format!(
-            "services: {{web: {{image: web, volumes: ['v:/v']}}}}\nvolumes: {{v: {{driver_opts: {{{options}}}}}}}"
+            "services: {{web: {{image: web, volumes: ['data:/v']}}}}\nvolumes: {{data: {{driver_opts: {{{options}}}}}}}"
         );
         let files = MemoryFiles([("/app/compose.yaml".to_owned(), text)].into());
         let stack =
             Stack::new(&open(&request(), &files).unwrap(), &|_: &str, _| LocalPathKind::Missing).unwrap();
-        assert_eq!(stack.notes.iter().any(|note| note.key == "volumes.v.driver_opts"), has_note, "{options}");
+        assert_eq!(
+            stack.notes.iter().any(|note| note.key == "volumes.data.driver_opts"),
+            has_note,
+            "{options}"
+        );
     }
 }
 

@@ -41,8 +41,9 @@ configs: {motd: {content: hello}}
 fn docker_compose_runs_a_project() {
     let Some(program) = tool("compose/bin/docker-compose", "DOCKER_COMPOSE") else { return };
     let Some((_cluster, sh)) = start(Options { nodes: 2, ..Options::default() }) else { return };
-    let compose =
-        |version: u32, arguments: &str| format!("VERSION={version} {} {arguments}", program.display());
+    let compose = |version: u32, arguments: &str| {
+        format!("DOCKER_BUILDKIT=0 VERSION={version} {} {arguments}", program.display())
+    };
     sh.write("compose.yaml", PROJECT);
     sh.ok("mkdir site web; echo page >site/index; echo secret >key");
     sh.write("web/Dockerfile", "FROM busybox:1\nCOPY Dockerfile /built\n");

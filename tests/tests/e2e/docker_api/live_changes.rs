@@ -10,7 +10,7 @@ const PROCESS: &str = "docker inspect -f '{{.State.Pid}} {{.RestartCount}}'";
 fn docker_changes_a_container_without_a_restart() {
     let Some((cluster, sh)) = start(Options { nodes: 1, ..Options::default() }) else { return };
     sh.ok("docker network create --subnet 10.78.0.0/24 app");
-    sh.ok("docker run -d --name peer --network app --stop-timeout 0 busybox:1 httpd -f -h /etc");
+    sh.ok("docker run -d --name peer --network app --stop-timeout 0 busybox:1 busybox httpd -f -h /etc");
     sh.ok(&format!("docker run -d --name old -m 32m busybox:1 {IDLE}"));
     let process = sh.ok(&format!("{PROCESS} old"));
 
@@ -18,7 +18,7 @@ fn docker_changes_a_container_without_a_restart() {
     sh.ok("docker rename old box; docker update -m 64m --cpuset-cpus 0 --restart always box");
     let limit =
         "cat /sys/fs/cgroup/memory.max 2>/dev/null || cat /sys/fs/cgroup/memory/memory.limit_in_bytes";
-    sh.check(&format!("docker exec box sh -c '{limit}; nproc'"), "67108864\n1");
+    sh.check(&format!("docker exec box sh -c '{limit}; busybox nproc'"), "67108864\n1");
     sh.fails("docker update --cpuset-cpus 999 box", "cpuset.cpus");
     sh.check("docker inspect -f {{.HostConfig.CpusetCpus}} box", "0");
 
@@ -34,10 +34,10 @@ fn check_networks(sh: &Shell) {
     sh.ok("docker network connect --ip 10.78.0.9 --link peer:friend app box");
     sh.check(&format!("{networks} box"), "app bridge");
     sh.wait_for_output(
-        "docker exec box wget -qO /dev/null http://friend/hostname && echo reached",
+        "docker exec box busybox wget -qO /dev/null http://friend/hostname && echo reached",
         "reached",
     );
-    sh.wait_for_output("docker exec peer nslookup -type=a box. | grep -o 10.78.0.9", "10.78.0.9");
+    sh.wait_for_output("docker exec peer busybox nslookup -type=a box. | grep -o 10.78.0.9", "10.78.0.9");
     sh.fails("docker network connect app box", "already exists in network app");
     sh.ok("docker network disconnect app box; docker network disconnect app peer; docker network rm app");
     sh.check("docker exec box ls /sys/class/net", "gw\nlo");

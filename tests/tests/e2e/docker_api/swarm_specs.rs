@@ -26,7 +26,7 @@ fn swarm_specs_run_and_callers_see_only_what_they_may() {
         "1\n3",
     );
 
-    let token = token(&cluster, "read-only", "viewer", &[]);
+    let token = token(&cluster, "viewer", "read-only", &[]);
     sh.ok(&format!("swarmctl context create viewer --manager {} --token {token}", cluster.address(1)));
     let viewer = "env -u SWARM_HOST -u DOCKER_HOST swarmctl --context viewer";
     for (command, kept) in [
