@@ -27,6 +27,6 @@ pub fn newest_task<'a>(tasks: impl IntoIterator<Item = &'a v1::Task>) -> Option<
 pub fn never_started(task: &v1::Task) -> bool {
     task.status.as_ref().is_some_and(|status| {
         let has_run = status.exit_code.is_some() || status.ran_micros.is_some();
-        status.state() == v1::TaskState::Shutdown && !has_run && status.error.is_empty()
+        status.state() == v1::TaskState::Shutdown && !has_run
     })
 }

@@ -43,7 +43,8 @@ async fn place(cluster: Cluster, id: String) -> Result<String> {
         let status = task.as_ref().and_then(|task| task.status.clone()).unwrap_or_default();
         let mut spec = service.spec.unwrap_or_default();
         let (is_held, is_late) = (spec.labels.contains_key(HELD_LABEL), Instant::now() >= deadline);
-        if is_held && (is_late || status.state() >= v1::TaskState::Assigned) {
+        // A node keeps no record of a task that is stopped before it arrives, so wait for the node's first report.
+        if is_held && (is_late || status.state() > v1::TaskState::Assigned) {
             edit_service(&cluster, &id, |spec| spec.stopped |= spec.labels.remove(HELD_LABEL).is_some())
                 .await?;
         }

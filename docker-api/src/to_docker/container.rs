@@ -317,9 +317,26 @@ fn open_ports(container: &Container, spec: &v1::ServiceSpec, image: &docker::Ima
     exposed.into_iter().map(|port| (port, None)).chain(published).collect()
 }
 
+/// Returns the named volume that the request mounts at `target`.
+fn sent_volume<'a>(request: &'a Value, target: &str) -> Option<&'a str> {
+    let sent = |key: &str| request["HostConfig"][key].as_array().into_iter().flatten();
+    let from_binds = sent("Binds").filter_map(|bind| {
+        let mut parts = bind.as_str()?.split(':');
+        parts.next().filter(|_| parts.next() == Some(target))
+    });
+    let from_mounts = sent("Mounts")
+        .filter(|it| it["Target"] == target && it["Type"] == "volume")
+        .filter_map(|it| it["Source"].as_str());
+    from_binds.chain(from_mounts).find(|source| !source.is_empty() && !source.starts_with('/'))
+}
+
 fn mount_points(container: &Container, request: &Value) -> Vec<docker::MountPoint> {
     let sent = |key: &str| request["HostConfig"][key].as_array().into_iter().flatten();
-    let point = |mount: docker::Mount| {
+    let point = |mut mount: docker::Mount| {
+        // A volume with driver options is stored as a bind or NFS mount. Compose recreates a container that lacks it.
+        if let Some(name) = sent_volume(request, str_or_empty(&mount.target)) {
+            (mount.typ, mount.source) = (Some(docker::MountType::VOLUME), Some(name.to_owned()));
+        }
         let target = str_or_empty(&mount.target);
         let mode = sent("Binds").find_map(|bind| {
             let (_, rest) = bind.as_str()?.split_once(':')?;

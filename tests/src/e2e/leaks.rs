@@ -1,5 +1,6 @@
 //! Finds resources that remain on a host although no service needs them.
 
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use super::Cluster;
@@ -23,12 +24,13 @@ pub fn on_node(cluster: &Cluster, number: u16) -> Vec<String> {
 
 /// The container directories in either of the agent's possible locations.
 pub fn container_directories(data: &Path) -> Vec<String> {
-    ["agent/containers", "containers"]
+    let is_permanent = |name: OsString| [".bind-history", ".kept", ".scratch"].iter().any(|it| name == *it);
+    ["agent/containers", "agent/containers/.kept", "agent/containers/.scratch", "containers"]
         .iter()
         .filter_map(|directory| std::fs::read_dir(data.join(directory)).ok())
         .flatten()
         .flatten()
-        .filter(|entry| entry.path().is_dir() && entry.file_name() != ".bind-history")
+        .filter(|entry| entry.path().is_dir() && !is_permanent(entry.file_name()))
         .map(|entry| entry.path().display().to_string())
         .collect()
 }
