@@ -178,6 +178,12 @@ impl Container {
         self.status().restarts.map_or(0, |restarts| restarts.count)
     }
 
+    /// Returns Docker's `RestartCount`, which is zero after `docker restart`. Such a restart records no exit code.
+    pub fn reported_restart_count(&self) -> u32 {
+        let restarts = self.status().restarts.filter(|it| it.last_exit_code.is_some());
+        restarts.map_or(0, |it| it.count)
+    }
+
     /// Counts how many runs of the current task have started, and how many have exited.
     fn start_exit_counts(&self) -> (u32, u32) {
         let restarts = self.restart_count();

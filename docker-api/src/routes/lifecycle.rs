@@ -100,7 +100,12 @@ pub async fn start(call: ApiCall) -> Result {
         failed => failed,
     };
     let Ok(started) = started else {
-        edit_service(cluster, id, |spec| spec.stopped = true).await?;
+        // After a failed start, `docker run --rm` waits until the container is removed.
+        if container.is_auto_removed() {
+            none_if_not_found(cluster.remove_service(id).await)?;
+        } else {
+            edit_service(cluster, id, |spec| spec.stopped = true).await?;
+        }
         let status = watch.containers.get(id).unwrap_or(&container).status();
         return Err(Error::failed(format!(
             "timed out waiting for the container to start: {}{}",

@@ -40,7 +40,67 @@ pub async fn prepare_container(cluster: &Cluster, spec: &mut v1::ServiceSpec) ->
     }
     let has_host_path = container.mounts.iter().any(|mount| host_path(mount).is_some());
     let client_node = if has_host_path { client_node(cluster).await? } else { None };
-    place(task, client_node.as_deref())
+    place(task, client_node.as_deref())?;
+    match client_node {
+        Some(node) => require_volumes_on(cluster, task, &node).await,
+        None => Ok(()),
+    }
+}
+
+/// Rejects a container that could never start, because its host paths and its volumes are on different nodes. Compose
+/// removes the old container after it has created the new one, so a failed start would be an outage.
+async fn require_volumes_on(cluster: &Cluster, task: &v1::TaskSpec, node: &str) -> Result<()> {
+    let constraint = format!("node.id=={node}");
+    if !task.placement.iter().any(|it| it.constraints.contains(&constraint)) || volume_names(task).is_empty()
+    {
+        return Ok(());
+    }
+    let volumes = cluster.volumes().list(v1::ListVolumesRequest {}).await?.into_inner().volumes;
+    let services = cluster.list_services().await?;
+    let others: Vec<_> = services.into_iter().filter_map(|service| service.spec?.task).collect();
+    let names = volumes_elsewhere(task, &others, &volumes, node).join(" ");
+    if names.is_empty() {
+        return Ok(());
+    }
+    let hostname = cluster.node(node).await?.engine.unwrap_or_default().hostname;
+    Err(Error::conflict(format!(
+        "the container's bind mounts are on {hostname}, but these volumes are on another node: {names}. To move \
+         them, which restarts their containers without the files outside volumes: swarmctl volume move {names} \
+         {hostname}"
+    )))
+}
+
+fn volume_names(task: &v1::TaskSpec) -> Vec<&str> {
+    let mounts = task.container.iter().flat_map(|container| &container.mounts);
+    mounts
+        .filter_map(|mount| match &mount.kind {
+            Some(Kind::VolumeName(name)) => Some(name.as_str()),
+            _ => None,
+        })
+        .collect()
+}
+
+fn placement_group(task: &v1::TaskSpec) -> &str {
+    task.placement.as_ref().map_or("", |placement| placement.group.as_str())
+}
+
+/// Lists the volumes that keep a task away from `node`. A task without data follows the volumes of its placement group.
+fn volumes_elsewhere<'a>(
+    task: &v1::TaskSpec,
+    others: &[v1::TaskSpec],
+    volumes: &'a [v1::Volume],
+    node: &str,
+) -> Vec<&'a str> {
+    let with_data = |names: Vec<&str>| -> Vec<&'a v1::Volume> {
+        let has_data = |volume: &&v1::Volume| !volume.removed && !volume.owner_id.is_empty();
+        volumes.iter().filter(has_data).filter(|volume| names.contains(&volume.name.as_str())).collect()
+    };
+    let (mut found, group) = (with_data(volume_names(task)), placement_group(task));
+    if found.is_empty() && !group.is_empty() {
+        let members = others.iter().filter(|other| placement_group(other) == group);
+        found = with_data(members.flat_map(volume_names).collect());
+    }
+    found.into_iter().filter(|volume| volume.owner_id != node).map(|volume| volume.name.as_str()).collect()
 }
 
 fn compose_project(container: &v1::ContainerSpec) -> Option<&String> {
@@ -136,6 +196,43 @@ mod tests {
         let placement = task.placement.unwrap_or_default();
         let creation = if task.container.unwrap().mounts[0].bind_create { "" } else { "must exist" };
         [&placement.constraints.concat(), &placement.group, creation].concat()
+    }
+
+    #[test]
+    fn volumes_on_other_nodes_are_found() {
+        let task = |group: &str, names: &[&str]| {
+            let mount = |name: &&str| v1::Mount {
+                kind: Some(Kind::VolumeName((*name).to_owned())),
+                ..Default::default()
+            };
+            let mounts = names.iter().map(mount).collect();
+            v1::TaskSpec {
+                container: Some(v1::ContainerSpec { mounts, ..Default::default() }),
+                placement: Some(v1::Placement { group: group.to_owned(), ..Default::default() }),
+                ..Default::default()
+            }
+        };
+        let volumes = [("near", "n"), ("far", "other"), ("new", "")].map(|(name, owner)| v1::Volume {
+            name: name.to_owned(),
+            owner_id: owner.to_owned(),
+            ..Default::default()
+        });
+        let others = [task("shop", &["far"]), task("", &["far"])];
+        for (group, names, expected) in [
+            ("", "near new", ""),
+            ("", "far new", "far"),
+            ("", "new", ""),
+            ("shop", "new", "far"),
+            ("shop", "near", ""),
+            ("blog", "new", ""),
+        ] {
+            let own = task(group, &names.split(' ').collect::<Vec<_>>());
+            assert_eq!(
+                volumes_elsewhere(&own, &others, &volumes, "n").join(" "),
+                expected,
+                "{group} {names}"
+            );
+        }
     }
 
     #[test]

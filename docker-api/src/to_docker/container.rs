@@ -99,7 +99,7 @@ pub fn inspect(
         args: Some(words.collect()),
         state: Some(state(container, health)),
         image: container.container_spec().image.as_ref().map(|image| image.digest.clone()),
-        restart_count: Some(container.restart_count().into()),
+        restart_count: Some(container.reported_restart_count().into()),
         mounts: Some(mount_points(container, &request)),
         ..Default::default()
     });
