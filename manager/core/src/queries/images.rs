@@ -54,7 +54,8 @@ impl Query for GetImageRoots {
     }
 }
 
-/// Lists the digests of the cluster-stored images that a node needs for its current and incoming tasks.
+/// Lists the digests of the cluster-stored images that a node needs for its current and incoming tasks, and
+/// for its stopped standalone containers.
 #[derive(Debug, Clone)]
 pub struct GetNodeImages(pub NodeId);
 
@@ -88,7 +89,7 @@ impl Query for GetNodeRegistries {
 }
 
 fn images_on_node(store: &Store, node: NodeId) -> impl Iterator<Item = &ImageRef> {
-    let tasks = store.tasks_on_node(node).filter(|task| task.outcome.is_none());
+    let tasks = store.tasks_on_node(node).filter(|task| task.outcome.is_none() || holds_files(store, task));
     let specs =
         tasks.filter_map(|task| store.service_record(task.service)?.service.revisions.get(&task.revision));
     let incoming =
@@ -100,6 +101,14 @@ fn images_on_node(store: &Store, node: NodeId) -> impl Iterator<Item = &ImageRef
         .filter(|task| task.is_live())
         .filter_map(|task| store.service(task.service));
     specs.chain(incoming.chain(next).map(|service| &service.spec)).map(|spec| &spec.task.container.image)
+}
+
+/// Whether the task's node has the files of a standalone container. `docker cp`, `export` and `commit` need the image
+/// there before the first start and after an exit.
+fn holds_files(store: &Store, task: &Task) -> bool {
+    let is_later = |other: &Arc<Task>| other.node.is_some() && other.created_at > task.created_at;
+    store.service(task.service).is_some_and(|service| service.spec.is_standalone())
+        && !store.tasks_of_service(task.service).any(is_later)
 }
 
 fn sorted_unique(texts: impl Iterator<Item = String>) -> Vec<String> {

@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_manager_core::api::{CreateNetwork, GetNetwork, RemoveNetwork, UpdateService};
+use swarm_manager_core::api::{CreateNetwork, GetNetwork, GetNodeRegistries, RemoveNetwork, UpdateService};
 use swarm_model::{
     Actor, NetworkSpec, OperatorRole, Principal, RestartCondition, STANDALONE_LABEL, ServiceSpec,
     StaticAddress,
@@ -104,4 +104,19 @@ fn only_admins_can_rename_a_privileged_container() {
     assert!(error.contains("--privileged requires the admin role"), "{error}");
     world.caller = operator(OperatorRole::Admin);
     change(&mut world, "web", |spec| spec.name = "other".to_owned()).unwrap();
+}
+
+#[test]
+fn a_node_can_pull_the_image_of_a_stopped_container_but_not_of_a_stopped_service() {
+    for (mut spec, can_pull) in [(standalone("web"), true), (specs::service("web", 1), false)] {
+        spec.task.container.image.source = swarm_model::PullSource::Registry;
+        let mut world = TestWorld::with_agents(4903, 1, 1);
+        world.run_service(&spec, 1);
+        let node = world.running("web")[0].task.node.unwrap();
+        change(&mut world, "web", |spec| spec.stopped = true).unwrap();
+        world.run_until("the task ends", |world| {
+            world.tasks("web").iter().all(|view| view.task.outcome.is_some())
+        });
+        assert_eq!(!world.query(GetNodeRegistries(node)).unwrap().is_empty(), can_pull);
+    }
 }
