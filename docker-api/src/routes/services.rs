@@ -166,8 +166,10 @@ pub async fn update(call: ApiCall) -> Result {
             warnings
         }
         Some("previous") => {
+            let warning = rollback_warning(&service);
             let request = v1::RollbackServiceRequest { service_id: service.id, version, to_revision: 0 };
-            cluster.services().rollback(request).await.map_err(precondition_error)?.into_inner().warnings
+            let response = cluster.services().rollback(request).await.map_err(precondition_error)?;
+            response.into_inner().warnings.into_iter().chain(warning).collect()
         }
         Some(other) => {
             return Err(Error::invalid(format!(
@@ -176,6 +178,16 @@ pub async fn update(call: ApiCall) -> Result {
         }
     };
     json(json!({ "Warnings": to_docker::non_default(&warnings) }))
+}
+
+/// Docker undoes only the last update, even if it just scaled the service. A rollback here goes further back then.
+fn rollback_warning(service: &v1::Service) -> Option<String> {
+    let (spec, before) = (service.spec.as_ref()?, service.spec_before_update.as_ref()?);
+    (spec.task == before.task && spec.ports == before.ports).then(|| {
+        "the last update changed neither the tasks nor the ports, so the rollback undoes an earlier update; \
+         the number of replicas stays the same"
+            .to_owned()
+    })
 }
 
 /// Rejects another name or mode with Docker's status code.
@@ -203,4 +215,21 @@ pub fn precondition_error(status: tonic::Status) -> Error {
 pub async fn remove(call: ApiCall) -> Result {
     call.cluster().remove_service(&call.id).await?;
     empty(StatusCode::OK)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rollback_warns_only_if_it_goes_past_the_last_update() {
+        let spec = |force_update| {
+            let task = v1::TaskSpec { force_update, ..Default::default() };
+            Some(v1::ServiceSpec { task: Some(task), ..Default::default() })
+        };
+        for (spec_before_update, warns) in [(spec(1), true), (spec(0), false), (None, false)] {
+            let service = v1::Service { spec: spec(1), spec_before_update, ..Default::default() };
+            assert_eq!(rollback_warning(&service).is_some(), warns);
+        }
+    }
 }
