@@ -160,7 +160,9 @@ fn can_roll_back(service: &Service, since: Timestamp) -> bool {
     let before = service.revisions.get(&update.from_revision);
     let changes_tasks = before.is_some_and(|before| !produces_same_tasks(before, &service.spec));
     let is_recent = update.started_at <= since && since.since(update.started_at) < CHANGE_BLAME_WINDOW;
-    !is_rolled_back && changes_tasks && is_recent && !service.spec.mode.is_job()
+    // Each run of a job and each start of a standalone container is an update too.
+    let is_new_run = service.spec.mode.is_job() || service.spec.is_standalone();
+    !is_rolled_back && changes_tasks && is_recent && !is_new_run
 }
 
 /// Suggests a higher memory limit: twice the limit below 1 GiB, and one and a half times the limit otherwise.
