@@ -72,7 +72,7 @@ pub fn router() -> Router {
         };
         router = router.route(path, any(reject));
     }
-    router.fallback(async || Error::not_found("page not found")).method_not_allowed_fallback(wrong_method)
+    router.fallback(unknown_path).method_not_allowed_fallback(wrong_method)
 }
 
 fn image_routes() -> Router {
@@ -163,6 +163,18 @@ fn container_routes() -> Router {
         .route("/exec/{id}/start", post(exec::start))
         .route("/exec/{id}/resize", post(exec::resize))
         .route("/exec/{id}/json", get(exec::inspect))
+}
+
+/// A link's name is `CONTAINER/ALIAS`, so its removal matches no route.
+async fn unknown_path(method: Method, uri: Uri) -> Error {
+    let mut query = form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
+    let is_link =
+        query.any(|(key, value)| key == "link" && (value == "1" || value.eq_ignore_ascii_case("true")));
+    if is_link && method == Method::DELETE && uri.path().starts_with("/containers/") {
+        let message = "rm --link is not supported by this cluster; use `docker network disconnect`";
+        return Error::new(StatusCode::NOT_IMPLEMENTED, message);
+    }
+    Error::not_found("page not found")
 }
 
 async fn wrong_method(method: Method, uri: Uri) -> Error {
