@@ -30,7 +30,7 @@ const HEADER_BYTES: usize = 16 << 10;
 const GZIP_FIRST_BYTE: u8 = 0x1f;
 /// The amount of gzip data that is decompressed at once. It can expand a thousandfold.
 const GZIP_STEP_BYTES: usize = 4 << 10;
-const SIZE_TIMEOUT: Duration = Duration::from_secs(10);
+const SIZE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Nodes send no longer list of changes.
 const MAX_CHANGES_BYTES: usize = 64 << 20;
 /// Bits of Go's `os.FileMode`.

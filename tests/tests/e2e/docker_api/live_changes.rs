@@ -15,12 +15,13 @@ fn docker_changes_a_container_without_a_restart() {
     let process = sh.ok(&format!("{PROCESS} old"));
 
     sh.fails("docker rename old peer", "is already in use");
-    sh.ok("docker rename old box; docker update -m 64m --cpuset-cpus 0 --restart always box");
+    let cpu = sh.ok(r"sed -n 's/^Cpus_allowed_list:\s*\([0-9]*\).*/\1/p' /proc/self/status");
+    sh.ok(&format!("docker rename old box; docker update -m 64m --cpuset-cpus {cpu} --restart always box"));
     let limit =
         "cat /sys/fs/cgroup/memory.max 2>/dev/null || cat /sys/fs/cgroup/memory/memory.limit_in_bytes";
     sh.check(&format!("docker exec box sh -c '{limit}; busybox nproc'"), "67108864\n1");
     sh.fails("docker update --cpuset-cpus 999 box", "cpuset.cpus");
-    sh.check("docker inspect -f {{.HostConfig.CpusetCpus}} box", "0");
+    sh.check("docker inspect -f {{.HostConfig.CpusetCpus}} box", &cpu);
 
     check_networks(&sh);
     check_pause(&sh);
@@ -57,4 +58,6 @@ fn check_pause(sh: &Shell) {
     // A commit ends its own pause. Only the node's state is certain, because its reports arrive later.
     sh.ok("docker commit box");
     sh.wait_for_output("docker exec box echo runs", "runs");
+    // An update waits for the node's next report, after which no late report of the pause can arrive.
+    sh.check("docker update -m 48m box; docker inspect -f {{.State.Paused}} box", "box\nfalse");
 }
