@@ -216,6 +216,34 @@ mod tests {
         }
     }
 
+    /// If this fails, add the new wording to `PROBE_PHRASES`, and keep the old one for older agents.
+    #[test]
+    fn every_status_text_of_the_agent_with_output_is_redacted() {
+        let assert_redacted = |template: &str| {
+            let mut text = format!("{template}hunter2");
+            text.redact();
+            assert!(!text.contains("hunter2"), "{template}");
+        };
+        for (source, expected) in [
+            (include_str!("../../../agent/core/src/readiness.rs"), 6),
+            (include_str!("../../../agent/core/src/agent/health.rs"), 1),
+        ] {
+            let quotes_output =
+                |line: &&str| line.contains("{reason}") || line.contains(".failure_summary()");
+            let lines = source.lines().filter(quotes_output);
+            let templates: Vec<&str> =
+                lines.filter_map(|line| line.split_once("format!(\"")?.1.split('"').next()).collect();
+            assert_eq!(templates.len(), expected, "{templates:?}");
+            templates.into_iter().for_each(assert_redacted);
+        }
+        let backup = include_str!("../../../agent/src/task_streams/backup.rs");
+        let (prefix, reason) = ("the pre-backup command ", "failed{code}: {}");
+        assert!(
+            backup.contains(&format!("\"{prefix}{{reason}}")) && backup.contains(&format!("\"{reason}\""))
+        );
+        assert_redacted(&format!("{prefix}{reason}"));
+    }
+
     #[test]
     fn messages_are_rewritten_wherever_the_frames_split_them() {
         let encoded = |command: &str| {
