@@ -39,6 +39,7 @@ pub async fn check(engine: &Engine, format: u32) {
         }
         if format >= 14 {
             check_route_rules(engine, prefix).await;
+            check_docker_objects(engine, prefix).await;
         }
     }
 }
@@ -89,6 +90,34 @@ async fn check_route_rules(engine: &Engine, prefix: &str) {
     let cluster = engine.query(GetSecrets).await.unwrap();
     assert_eq!(cluster.proxy.options.trusted_proxies, ["192.0.2.0/24".parse().unwrap()]);
     assert!(cluster.proxy.options.proxy_protocol);
+}
+
+async fn check_docker_objects(engine: &Engine, prefix: &str) {
+    assert!(engine.query(GetSecrets).await.unwrap().docker_settings.docker_as_sent.contains("kind"));
+    let volume = engine.query(GetVolume(format!("{prefix}-bound"))).await.unwrap().volume;
+    assert_eq!(volume.driver_options["device"], "/srv");
+    let network = engine.query(GetNetwork(format!("{prefix}-docker"))).await.unwrap().network;
+    assert!(network.spec.docker_as_sent.contains("bridge"));
+
+    let service = |name| engine.query(GetService(format!("{prefix}-{name}")));
+    let spec = service("container").await.unwrap().service.spec.clone();
+    let container = &spec.task.container;
+    assert!(spec.docker_as_sent.contains("unless-stopped"));
+    assert_eq!(spec.exposed_ports, ["81/tcp"]);
+    assert!(container.literal_text && container.host_ipc && !container.host_uts);
+    assert_eq!(container.domain_name.as_deref(), Some("a.test"));
+    assert_eq!(container.mac_address.as_deref(), Some("02:42:00:00:00:09"));
+    assert_eq!(
+        (container.cpu_period, container.memory_swappiness),
+        (Some(Duration::from_millis(50)), Some(33))
+    );
+    assert_eq!(container.device_cgroup_rules, ["c 1:11 w"]);
+    assert!(matches!(container.mounts[0].kind, MountKind::Tmpfs { exec: true, uid: 7, gid: 8, .. }));
+    let linked = service("linked").await.unwrap().service.spec.clone();
+    assert!(linked.task.container.host_uts && linked.task.container.links.contains_key("friend"));
+    let scoped = service("scoped").await.unwrap().service;
+    assert!(scoped.spec.task.container.docker_api_node_scope);
+    assert_eq!(scoped.replaced_spec.as_ref().unwrap().mode, ServiceMode::Replicated { replicas: 1 });
 }
 
 async fn check_routes(engine: &Engine, prefix: &str) {
