@@ -135,6 +135,14 @@ impl Cluster {
         Ok(self.clusters().get(v1::GetClusterRequest {}).await?.into_inner())
     }
 
+    /// Fails while the cluster has a state format before 14, whose nodes do not support `action`.
+    pub(crate) async fn require_upgraded_nodes(&self, action: &str) -> Result<()> {
+        if self.settings().await?.state_format() < swarm_model::standalone::LIVE_SETTINGS_FORMAT {
+            return Err(Error::conflict(format!("cannot {action} until all nodes are upgraded")));
+        }
+        Ok(())
+    }
+
     pub(crate) async fn node(&self, name: &str) -> Result<v1::Node> {
         Ok(self.nodes().get(v1::GetNodeRequest { node: name.to_owned() }).await?.into_inner())
     }

@@ -1,7 +1,7 @@
 //! Rejects options that older managers would silently ignore, e.g. the host address of a published port.
 
 use swarm_compose::cluster::Stack;
-use swarm_model::ServiceSpec;
+use swarm_model::{MountKind, ServiceSpec};
 use swarm_proto::v1;
 
 use crate::client::Client;
@@ -41,8 +41,11 @@ pub async fn adapt_stack(client: &Client, stack: &mut Stack) -> Result<()> {
     if stack.backup_schedules().next().is_some() {
         return require_format(client, 14, "x-swarm.backup").await;
     }
-    stack.services.values_mut().for_each(|member| member.spec.downgrade_dependencies());
-    stack.services.values_mut().for_each(|member| member.spec.exposed_ports.clear());
+    for member in stack.services.values_mut() {
+        member.spec.downgrade_dependencies();
+        member.spec.exposed_ports.clear();
+        drop_tmpfs_exec(&mut member.spec);
+    }
     if !predate_format_13(client).await? {
         return Ok(());
     }
@@ -55,6 +58,20 @@ pub async fn adapt_stack(client: &Client, stack: &mut Stack) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Earlier versions accepted the tmpfs option `exec` in a Compose file without applying it.
+fn drop_tmpfs_exec(spec: &mut ServiceSpec) {
+    for mount in &mut spec.task.container.mounts {
+        if let MountKind::Tmpfs { exec, .. } = &mut mount.kind
+            && std::mem::take(exec)
+        {
+            eprintln!(
+                "warning: {}: the tmpfs option exec of {} has no effect until all nodes are upgraded",
+                spec.name, mount.target
+            );
+        }
+    }
 }
 
 /// Fails if the managers do not have the RPCs that `feature` needs.

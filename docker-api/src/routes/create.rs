@@ -156,6 +156,11 @@ fn format_14_options(spec: Option<&v1::ServiceSpec>) -> Vec<&'static str> {
         ("--mac-address", !options.mac_address.is_empty()),
         ("--cpu-period", options.cpu_period != 0),
         ("--memory-swappiness", options.memory_swappiness.is_some()),
+        // Only an older leader drops these options. A newer leader rejects them.
+        ("--uts host", options.host_uts),
+        ("--ipc host", options.host_ipc),
+        ("--device-cgroup-rule", !options.device_cgroup_rules.is_empty()),
+        ("--link", !options.links.is_empty()),
     ];
     all.into_iter().filter(|(_, is_used)| *is_used).map(|(option, _)| option).collect()
 }

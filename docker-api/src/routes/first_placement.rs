@@ -59,6 +59,8 @@ async fn place(cluster: Cluster, id: String) -> Result<String> {
                 )));
             }
             None if spec.stopped => {
+                // An older leader ignores the label, and would run the container.
+                cluster.require_upgraded_nodes("access a container's files before its first start").await?;
                 spec.stopped = false;
                 pin_to_node(&mut spec);
                 spec.labels.insert(HELD_LABEL.to_owned(), String::new());

@@ -5,7 +5,6 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use bollard_stubs::models as docker;
 use serde_json::{Value, json};
-use swarm_model::standalone::LIVE_SETTINGS_FORMAT;
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 use tokio::time::timeout;
@@ -35,16 +34,9 @@ pub async fn find_changeable(cluster: &Cluster, name: &str, command: &str) -> Re
         )));
     }
     if container.state().is_up() {
-        require_upgraded_nodes(cluster, "change a running container").await?;
+        cluster.require_upgraded_nodes("change a running container").await?;
     }
     Ok(container)
-}
-
-async fn require_upgraded_nodes(cluster: &Cluster, action: &str) -> Result<()> {
-    if cluster.settings().await?.state_format() < LIVE_SETTINGS_FORMAT {
-        return Err(Error::conflict(format!("cannot {action} until all nodes are upgraded")));
-    }
-    Ok(())
 }
 
 /// Changes the container's spec, and waits until a running container has it. A change that fails there is undone.
@@ -85,7 +77,7 @@ pub async fn wait_for_report(
 
 pub async fn rename(call: ApiCall) -> Result {
     let (cluster, name) = (call.cluster(), call.required_query("name")?.trim_start_matches('/'));
-    require_upgraded_nodes(cluster, "rename a container").await?;
+    cluster.require_upgraded_nodes("rename a container").await?;
     let container = find_changeable(cluster, &call.id, "create").await?;
     if container.name() == name {
         return Err(Error::invalid("Renaming a container with the same name as its current name"));
@@ -111,7 +103,7 @@ pub async fn set_paused(call: ApiCall, is_paused: bool) -> Result {
     }
     // Older managers would send traffic to a paused container, and after a downgrade nothing could unpause it.
     if is_paused {
-        require_upgraded_nodes(call.cluster(), "pause a container").await?;
+        call.cluster().require_upgraded_nodes("pause a container").await?;
     }
     TaskStream::request(call.cluster(), container.task_id(), What::Pause(v1::PauseTask { is_paused }))
         .await?;

@@ -12,20 +12,33 @@ impl Admission<'_> {
     pub(super) fn check_host_access(
         &self,
         spec: &ServiceSpec,
-        current: Option<&ServiceSpec>,
+        current: Option<&Service>,
     ) -> Result<(), ApiError> {
-        if current.is_some_and(|current| keeps_containers(current, spec)) {
+        if current.is_some_and(|current| keeps_containers(&current.spec, spec)) {
             return Ok(());
         }
-        self.check_admin_options(&spec.task.container, "anyone who configures such a container")
+        self.check_admin_options(&spec.task.container, "anyone who configures such a container")?;
+        current.map_or(Ok(()), |service| self.check_standalone_access(service, spec))
+    }
+
+    /// All revisions of a standalone container share its files and live settings, so access to `spec` reaches them all.
+    fn check_standalone_access(&self, service: &Service, spec: &ServiceSpec) -> Result<(), ApiError> {
+        let has_label = |spec: &ServiceSpec| spec.labels.contains_key(STANDALONE_LABEL);
+        if has_label(spec) || service.revisions.values().any(|it| has_label(it)) {
+            self.check_input_access(service)?;
+        }
+        Ok(())
     }
 
     pub(super) fn check_task_access(&self, task: TaskId) -> Result<(), ApiError> {
         let Some(task) = self.store.task(task) else { return Ok(()) };
         // `service_record` also finds a removed service, whose tasks may still be stopping.
         let record = self.store.service_record(task.service);
-        match record.and_then(|record| record.service.task_spec(task.revision)) {
-            Some(spec) => self.check_admin_options(&spec.container, "anyone with access to such a container"),
+        match record.and_then(|record| Some((&record.service, record.service.task_spec(task.revision)?))) {
+            Some((service, spec)) => {
+                self.check_admin_options(&spec.container, "anyone with access to such a container")?;
+                self.check_standalone_access(service, &service.spec)
+            }
             None => Err(ApiError::FailedPrecondition(
                 "cannot check permissions for the task: the service definition that it was started from \
                  is no longer stored; use a newer task of the service"

@@ -43,7 +43,7 @@ impl Command for RollbackService {
         if spec == service.spec {
             return Err(storage_only_error(service, to, &warnings));
         }
-        admission.check_host_access(&spec, Some(&service.spec))?;
+        admission.check_host_access(&spec, Some(service))?;
         let ports = admission.check_and_assign_ports(&spec, service)?;
         let replicas = match old.mode.slot_count().zip(service.spec.mode.slot_count()) {
             Some((then, now)) if then != now => {

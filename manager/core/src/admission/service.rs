@@ -140,7 +140,7 @@ impl Command for UpdateService {
         }
         autoscale::clamp_replicas(&mut spec, Some(&service.spec))?;
         admission.choose_docker_api(&mut spec);
-        admission.check_host_access(&spec, Some(&service.spec))?;
+        admission.check_host_access(&spec, Some(service))?;
         check_follow_tag(&spec, Some(&service.spec))?;
         admission.check_spec_limits(&spec, Some(&service.spec))?;
         admission.check_host_ports(&spec, Some(service))?;

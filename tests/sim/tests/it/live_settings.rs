@@ -4,7 +4,9 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_manager_core::api::{CreateNetwork, GetNetwork, GetNodeRegistries, RemoveNetwork, UpdateService};
+use swarm_manager_core::api::{
+    CreateNetwork, GetNetwork, GetNodeRegistries, RecordTaskAccess, RemoveNetwork, UpdateService,
+};
 use swarm_model::{
     Actor, NetworkSpec, OperatorRole, Principal, RestartCondition, STANDALONE_LABEL, ServiceSpec,
     StaticAddress,
@@ -104,6 +106,25 @@ fn only_admins_can_rename_a_privileged_container() {
     assert!(error.contains("--privileged requires the admin role"), "{error}");
     world.caller = operator(OperatorRole::Admin);
     change(&mut world, "web", |spec| spec.name = "other".to_owned()).unwrap();
+}
+
+#[test]
+fn only_admins_can_change_or_enter_a_container_with_a_privileged_revision() {
+    for was_privileged in [true, false] {
+        let mut world = TestWorld::with_agents(4904, 1, 1);
+        let mut spec = standalone("web");
+        spec.task.container.privileged = was_privileged;
+        world.run_service(&spec, 1);
+        let task = world.running_ids("web")[0];
+        change(&mut world, "web", |spec| spec.task.container.privileged ^= true).unwrap();
+        world.caller = Principal::Operator(Actor { name: "ann".to_owned(), role: OperatorRole::Deployer });
+        let changed = change(&mut world, "web", |spec| spec.task.container.cpu_shares = Some(2));
+        let entered = world.command(RecordTaskAccess { task, verb: "copy", command: String::new() });
+        for error in [changed.unwrap_err(), format!("{:?}", entered.unwrap_err())] {
+            assert!(error.contains("--privileged requires the admin role"), "{error}");
+        }
+        change(&mut world, "web", |spec| spec.stopped = true).unwrap();
+    }
 }
 
 #[test]
