@@ -102,16 +102,13 @@ pub fn blob_sizes(manifest: &Value) -> Vec<(String, u64)> {
 pub fn history_steps(manifest: &Value, config: &Value) -> Vec<(Value, u64)> {
     let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
     let mut layers = list(&manifest["layers"]).into_iter().map(|layer| layer["size"].as_u64().unwrap_or(0));
-    let steps = list(&config["history"]);
-    // Steps are appended to a base image's history, so layers without a step are the oldest.
-    let without_step =
-        layers.len().saturating_sub(steps.iter().filter(|it| it["empty_layer"] != true).count());
-    let mut entries: Vec<_> = layers.by_ref().take(without_step).map(|size| (Value::Null, size)).collect();
-    for step in steps {
+    let mut entries = Vec::new();
+    for step in list(&config["history"]) {
         let is_empty = step["empty_layer"].as_bool().unwrap_or(false);
         let size = if is_empty { 0 } else { layers.next().unwrap_or(0) };
         entries.push((step, size));
     }
+    entries.extend(layers.map(|size| (Value::Null, size)));
     entries.reverse();
     entries
 }

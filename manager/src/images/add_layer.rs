@@ -135,6 +135,10 @@ fn derive_document(
     let config = swarm_build::apply_changes(config.into(), &request.changes);
     let config = config.map_err(|error| format!("invalid change: {error}"))?;
     let mut history = document.get("history").and_then(Value::as_array).cloned().unwrap_or_default();
+    // Steps are paired with layers by position, so each layer of the base needs a step before the new one.
+    let layers = document.get("rootfs").and_then(|it| it["diff_ids"].as_array()).map_or(0, Vec::len);
+    let described = history.iter().filter(|step| step["empty_layer"] != true).count();
+    history.extend((described..layers).map(|_| json!({})));
     let (author, comment) = (&request.author, &request.comment);
     history.push(json!({ "created": now, "created_by": created_by, "author": author, "comment": comment }));
     let mut set = |key: &str, value: Value| drop(document.insert(key.to_owned(), value));
