@@ -3,6 +3,7 @@
 cp stack.yml "$scratch/"
 follow from-swarm.md
 export DOCKER_HOST=unix://$scratch/docker.sock COMPOSE_FILE=stack.yml COMPOSE_PROJECT_NAME=blog
+# shellcheck disable=SC2016
 unshare --net sh -c 'ip link set lo up && exec dockerd --iptables=false --data-root "$PWD/data" --exec-root "$PWD/exec" \
   --pidfile "$PWD/docker.pid" --host "$DOCKER_HOST"' >docker.log 2>&1 &
 dockerd=$!

@@ -400,13 +400,7 @@ impl Admission<'_> {
         }
         for volume in volumes.iter().filter_map(|name| self.store.volume(name)) {
             self.check_not_removed(volume)?;
-            if !volume.driver_options.is_empty() {
-                return Err(ApiError::FailedPrecondition(format!(
-                    "volume {} has driver options, so only the Docker API can mount it by name; repeat its \
-                     options with --mount volume-opt=KEY=VALUE, or with driver_opts in a Compose file",
-                    volume.name
-                )));
-            }
+            check_no_driver_options(volume)?;
         }
         self.check_warm_failover(spec)?;
         let Some(single) = self.store.single_node_volumes(spec).next() else { return Ok(()) };
@@ -543,4 +537,15 @@ impl Admission<'_> {
         let known = self.store.node(node).map(|node| node.engine.hostname.clone());
         known.unwrap_or_else(|| "a removed node".to_owned())
     }
+}
+
+fn check_no_driver_options(volume: &Volume) -> Result<(), ApiError> {
+    if !volume.driver_options.is_empty() {
+        return Err(ApiError::FailedPrecondition(format!(
+            "volume {} has driver options, so only the Docker API can mount it by name; repeat its \
+                     options with --mount volume-opt=KEY=VALUE, or with driver_opts in a Compose file",
+            volume.name
+        )));
+    }
+    Ok(())
 }

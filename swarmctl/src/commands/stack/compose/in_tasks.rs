@@ -78,7 +78,7 @@ pub async fn port(client: &Client, project: &ProjectArgs, args: &ComposePortArgs
     // The task has the numbers of its host-mode ports, which can differ between tasks.
     let is_host = |port: &swarm_proto::v1::PortSpec| port.mode() == swarm_proto::v1::port_spec::Mode::Host;
     service_ports.retain(|port| !is_host(port));
-    service_ports.extend(task.ports.iter().cloned().filter(is_host));
+    service_ports.extend(task.ports.iter().filter(|port| is_host(port)).cloned());
     let ports = published_ports::from_wire(&service_ports);
     let found = ports.iter().find_map(|port| {
         let is_match = port.target == *target && port.protocol.to_string().eq_ignore_ascii_case(protocol);
