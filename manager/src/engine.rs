@@ -227,9 +227,14 @@ impl Engine {
         self.request(by, Request::command(command)).await.map(AnyResponse::into_typed)
     }
 
+    /// Reads for the manager itself. A result that reaches an operator must come from [`Self::query_as`].
     pub async fn query<Q: Query>(&self, query: Q) -> Result<Q::Response, ApiError> {
-        // The API layer has already authorised the read, and the result does not depend on the caller.
-        self.request(Principal::Manager, Request::query(query)).await.map(AnyResponse::into_typed)
+        self.query_as(&Principal::Manager, query).await
+    }
+
+    /// Reads the part of the state that `by` may see.
+    pub async fn query_as<Q: Query>(&self, by: &Principal, query: Q) -> Result<Q::Response, ApiError> {
+        self.request(by.clone(), Request::query(query)).await.map(AnyResponse::into_typed)
     }
 
     /// Returns this manager's local state. Works without a leader.

@@ -82,7 +82,7 @@ impl Operations {
         Ok(self.engine.command(by, command).await?)
     }
 
-    pub async fn query<Q: Query>(&self, query: Q) -> Result<Q::Response, OperationError> {
-        Ok(self.engine.query(query).await?)
+    pub async fn query<Q: Query>(&self, by: &Principal, query: Q) -> Result<Q::Response, OperationError> {
+        Ok(self.engine.query_as(by, query).await?)
     }
 }

@@ -38,7 +38,7 @@ impl Operations {
         let [name, ..] = names.as_slice() else {
             return Err(ApiError::FailedPrecondition("an image name is required".to_owned()).into());
         };
-        let nodes = self.query(ListNodes).await?;
+        let nodes = self.query(&by, ListNodes).await?;
         let builder = choose_builder(&nodes, name, &platform).map_err(ApiError::FailedPrecondition)?;
         let call = ManagerMessage::OpenTaskStream(TaskStreamCall {
             stream_id,

@@ -35,7 +35,7 @@ impl Operations {
         key: Option<UnlockKey>,
         with_images: bool,
     ) -> Result<mpsc::Receiver<io::Result<Vec<u8>>>, OperationError> {
-        let capture = self.query(CaptureState).await?;
+        let capture = self.query(&Principal::Manager, CaptureState).await?;
         let unlock = capture.cluster().map(|cluster| unlock_key(&cluster.autolock)).transpose()?.flatten();
         let unlock = key.or(unlock);
         info!(raft.index = capture.index(), "creating a cluster backup");
@@ -56,7 +56,7 @@ impl Operations {
 
     /// Returns the unlock key, or `None` if autolock is disabled.
     pub async fn unlock_key(&self) -> Result<Option<UnlockKey>, OperationError> {
-        unlock_key(&self.query(GetSecrets).await?.autolock)
+        unlock_key(&self.query(&Principal::Manager, GetSecrets).await?.autolock)
     }
 
     /// Enables or disables autolock, and returns the unlock key.

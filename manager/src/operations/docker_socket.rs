@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use swarm_manager_core::api::{ApiError, GetTask};
-use swarm_model::{Actor, DockerApiAccess, NodeId, OperatorRole, TaskId};
+use swarm_model::{Actor, DockerApiAccess, NodeId, OperatorRole, Principal, TaskId};
 use tokio::io::DuplexStream;
 use tonic::service::Routes;
 
@@ -31,7 +31,7 @@ impl Operations {
         node: NodeId,
         task: TaskId,
     ) -> Result<(DockerApiAccess, bool, Actor), OperationError> {
-        let view = self.query(GetTask(task.to_string())).await?;
+        let view = self.query(&Principal::Manager, GetTask(task.to_string())).await?;
         let runs_there = view.task.node == Some(node) && view.task.outcome.is_none();
         let access =
             view.spec.as_ref().and_then(|spec| spec.task.container.docker_api).filter(|_| runs_there);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use swarm_manager_core::api::{ApiError, EventQuery, EventView, QueryStart};
-use swarm_model::{EventId, ObjectKind};
+use swarm_model::{EventId, ObjectKind, Principal};
 use tokio::sync::mpsc;
 
 use super::{OperationError, Operations};
@@ -22,6 +22,7 @@ impl Operations {
     /// newest events. Fails if some of the requested events are no longer stored.
     pub async fn events(
         &self,
+        by: &Principal,
         mut first: EventQuery,
         follow: bool,
     ) -> Result<mpsc::Receiver<Result<EventView, OperationError>>, OperationError> {
@@ -35,7 +36,7 @@ impl Operations {
         if !is_last_page {
             first.limit = PAGE_SIZE;
         }
-        let page = self.query(first).await?;
+        let page = self.query(by, first).await?;
         if let Some(newest) = page.last() {
             last = newest.event.id;
         }

@@ -57,7 +57,7 @@ impl Operations {
     /// Updates the services whose tag has moved. `digests` holds each service's digest at the last check.
     async fn check_tags(&self, lookup: QueryRegistry, digests: &mut BTreeMap<ServiceId, Option<String>>) {
         // Without a quorum, this check is skipped and the next one retries.
-        let Ok(services) = self.query(ListTagFollowers).await else { return };
+        let Ok(services) = self.query(&Principal::Manager, ListTagFollowers).await else { return };
         let mut images: Vec<ImageRef> =
             services.iter().map(|service| service.spec.task.container.image.clone()).collect();
         images.sort_by(|a, b| (&a.name, &a.digest).cmp(&(&b.name, &b.digest)));

@@ -41,7 +41,7 @@ impl Operations {
         all_at_once: bool,
     ) -> Result<(ServiceView, Vec<String>), OperationError> {
         let _no_prune = self.images.guard_deployment(std::slice::from_ref(&spec)).await;
-        let before = self.query(GetService(service.clone())).await?;
+        let before = self.query(&by, GetService(service.clone())).await?;
         let current = before.service.spec.clone();
         check_client_format(&current, client_format)?;
         let (requested, mut warnings) = (spec.task.container.image.clone(), Vec::new());

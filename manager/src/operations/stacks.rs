@@ -32,7 +32,7 @@ impl Operations {
     ) -> Result<(DeploymentView, Vec<(String, ImageRef)>), OperationError> {
         let deployed: &[ServiceSpec] = if deploy.dry_run { &[] } else { &deploy.spec.services };
         let _no_prune = self.images.guard_deployment(deployed).await;
-        let current = match self.query(GetStack(deploy.spec.name.clone())).await {
+        let current = match self.query(&by, GetStack(deploy.spec.name.clone())).await {
             Ok(view) => view.services,
             Err(OperationError::Api(ApiError::NotFound { .. })) => Vec::new(),
             Err(error) => return Err(error),

@@ -74,11 +74,12 @@ impl Operations {
     /// Requests a read-only stream about a node from its agent, and returns the node's host name.
     pub async fn request_node_stream(
         &self,
+        by: &Principal,
         target: String,
         stream_id: String,
         manager: String,
     ) -> Result<String, OperationError> {
-        let node = self.query(GetNode(target)).await?.node;
+        let node = self.query(by, GetNode(target)).await?.node;
         let hostname = &node.engine.hostname;
         let call = ManagerMessage::OpenTaskStream(TaskStreamCall {
             stream_id,

@@ -62,29 +62,33 @@ impl Operations {
             return Err(ApiError::Denied(text.to_owned()).into());
         }
         if let Some(backup_location) = backup_location {
-            check_backup_location(&by, &backup_location, &self.query(GetSecrets).await?.bind_paths)?;
+            check_backup_location(
+                &by,
+                &backup_location,
+                &self.query(&Principal::Manager, GetSecrets).await?.bind_paths,
+            )?;
         }
         if let Some(target) = planned_restore
             && by.actor_lacking_role(OperatorRole::Admin).is_some()
-            && self.query(GetAnyVolume(target)).await?.volume.host_path.is_some()
+            && self.query(&by, GetAnyVolume(target)).await?.volume.host_path.is_some()
         {
             return Err(ApiError::Denied(HOST_PATH_RESTORE_DENIED.to_owned()).into());
         }
-        let NodeView { node, .. } = self.node_of_volume(&volume, &node, access, &constraints).await?;
+        let NodeView { node, .. } = self.node_of_volume(&by, &volume, &node, access, &constraints).await?;
         let task = match pre_backup_command {
             Some(pre_backup_command) => {
                 self.pre_backup_task(by.clone(), &volume, node.id, pre_backup_command).await?
             }
             None => None,
         };
-        let source = if access.is_some() { self.host_source(&volume, node.id).await? } else { None };
+        let source = if access.is_some() { self.host_source(&by, &volume, node.id).await? } else { None };
         if is_staged_restore {
             if source.is_some() && by.actor_lacking_role(OperatorRole::Admin).is_some() {
                 return Err(ApiError::Denied(HOST_PATH_RESTORE_DENIED.to_owned()).into());
             }
             let plan =
                 PlanRestore { volume, node: Some(node.id.to_string()), empty_volumes: BTreeSet::new() };
-            self.query(plan).await?;
+            self.query(&by, plan).await?;
         } else if let Some(access) = access {
             self.command(by, AccessVolume { volume, node: node.id, access }).await?;
         }
@@ -100,27 +104,33 @@ impl Operations {
         .into())
     }
 
-    async fn host_source(&self, volume: &str, node: NodeId) -> Result<Option<HostSource>, OperationError> {
-        let view = self.query(GetAnyVolume(volume.to_owned())).await?;
+    async fn host_source(
+        &self,
+        by: &Principal,
+        volume: &str,
+        node: NodeId,
+    ) -> Result<Option<HostSource>, OperationError> {
+        let view = self.query(by, GetAnyVolume(volume.to_owned())).await?;
         let Some(directory) = view.volume.host_path_on(node) else { return Ok(None) };
-        Ok(Some(directory.to_host_source(&self.query(GetSecrets).await?.bind_paths)))
+        Ok(Some(directory.to_host_source(&self.query(&Principal::Manager, GetSecrets).await?.bind_paths)))
     }
 
     async fn node_of_volume(
         &self,
+        by: &Principal,
         volume: &str,
         node: &str,
         access: Option<VolumeAccessKind>,
         constraints: &[Constraint],
     ) -> Result<NodeView, OperationError> {
-        let whereabouts = match self.query(GetAnyVolume(volume.to_owned())).await {
+        let whereabouts = match self.query(by, GetAnyVolume(volume.to_owned())).await {
             Err(OperationError::Api(ApiError::NotFound { .. })) if access.is_none() => {
                 VolumeLocation::Nowhere
             }
             view => locate_volume(&view?, access),
         };
         match (node, whereabouts) {
-            ("", VolumeLocation::Node(id)) => self.query(GetNode(id)).await,
+            ("", VolumeLocation::Node(id)) => self.query(by, GetNode(id)).await,
             ("", VolumeLocation::Several(hosts)) => Err(ApiError::FailedPrecondition(format!(
                 "volume {volume} has separate data on each of {hosts}: select a node with --node"
             ))
@@ -131,10 +141,10 @@ impl Operations {
                     Err(ApiError::FailedPrecondition(text).into())
                 }
                 Some(VolumeAccessKind::Import | VolumeAccessKind::Restore) | None => {
-                    self.node_for_new_data(volume, constraints).await
+                    self.node_for_new_data(by, volume, constraints).await
                 }
             },
-            (named, _) => self.query(GetNode(named.to_owned())).await,
+            (named, _) => self.query(by, GetNode(named.to_owned())).await,
         }
     }
 
@@ -146,7 +156,8 @@ impl Operations {
         node: NodeId,
         pre_backup: BackupCommand,
     ) -> Result<Option<TaskId>, OperationError> {
-        let VolumeView { services: users, slot, .. } = self.query(GetAnyVolume(volume.to_owned())).await?;
+        let VolumeView { services: users, slot, .. } =
+            self.query(&by, GetAnyVolume(volume.to_owned())).await?;
         let service = match (pre_backup.service, &users[..]) {
             (Some(named), users) if users.contains(&named) => named,
             (_, []) => return Ok(None),
@@ -165,7 +176,7 @@ impl Operations {
             }
         };
         let mut tasks =
-            self.query(ListTasks { service: Some(service), node: Some(node.to_string()) }).await?;
+            self.query(&by, ListTasks { service: Some(service), node: Some(node.to_string()) }).await?;
         tasks.retain(|view| slot.as_ref().is_none_or(|(_, slot)| view.task.slot == *slot));
         let Some(task) = choose_volume_writer(&tasks) else {
             return Ok(None);
@@ -181,16 +192,17 @@ impl Operations {
     /// Chooses an eligible node that has other volumes of the same stack, or else the one with the fewest tasks.
     async fn node_for_new_data(
         &self,
+        by: &Principal,
         volume: &str,
         constraints: &[Constraint],
     ) -> Result<NodeView, OperationError> {
-        let views = self.query(ListVolumes).await?;
+        let views = self.query(by, ListVolumes).await?;
         let volumes = || views.iter().map(|view| &*view.volume);
         let stack = volumes().find(|it| it.name == volume).and_then(|it| it.labels.get(Stack::LABEL));
         let preferred =
             stack.map(|stack| StackVolumeCounts::new(stack, volumes()).preferred_nodes()).unwrap_or_default();
         let rank = |node: NodeId| preferred.iter().position(|it| *it == node).unwrap_or(usize::MAX);
-        let nodes = self.query(ListNodes).await?.into_iter();
+        let nodes = self.query(by, ListNodes).await?.into_iter();
         let is_eligible = |view: &NodeView| {
             view.state == NodeState::Ready
                 && view.node.spec.availability == Availability::Active

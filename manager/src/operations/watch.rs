@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use swarm_manager_core::api::{ApiError, Change, TakeSnapshot, WatchSnapshot};
 use swarm_manager_core::interface::{Leadership, Publication};
-use swarm_model::ServiceId;
+use swarm_model::{Principal, ServiceId};
 use tokio::sync::{OwnedSemaphorePermit, broadcast, mpsc};
 use tokio::time::Instant;
 
@@ -37,13 +37,14 @@ impl Operations {
     /// Starts a watch, which holds `permit` while it runs. Fails on a follower or if the service does not exist.
     pub async fn watch(
         &self,
+        by: &Principal,
         filter: WatchFilter,
         permit: OwnedSemaphorePermit,
     ) -> Result<mpsc::Receiver<WatchItem>, OperationError> {
         // Subscribes before taking the snapshot, so that no change is missed.
         let publications = self.engine.subscribe_changes();
         let service = filter.service.map(|service| service.to_string());
-        let start = self.query(TakeSnapshot { service, include_tasks: filter.tasks }).await?;
+        let start = self.query(by, TakeSnapshot { service, include_tasks: filter.tasks }).await?;
         let (outgoing, receiver) = mpsc::channel(MAX_QUEUED_CHANGES);
         let watch =
             WatchSession { engine: self.engine.clone(), filter, outgoing, publications, _permit: permit };

@@ -3,7 +3,7 @@
 mod scheduler;
 
 use swarm_manager_core::api::{GetSecrets, ReadSecret, VolumeAccessKind};
-use swarm_model::{BackupLocation, Constraint};
+use swarm_model::{BackupLocation, Constraint, Principal};
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 use tonic::Status;
@@ -94,10 +94,10 @@ pub async fn add_backup_access(operations: &Operations, what: &mut What) -> Resu
         _ => return Ok(()),
     };
     let Some(location) = location else { return Ok(()) };
-    location.bind_paths.clone_from(&operations.query(GetSecrets).await?.bind_paths);
+    location.bind_paths.clone_from(&operations.query(&Principal::Manager, GetSecrets).await?.bind_paths);
     location.credentials = match location.secret.as_str() {
         "" => Default::default(),
-        secret => operations.query(ReadSecret(secret.to_owned())).await?.0,
+        secret => operations.query(&Principal::Manager, ReadSecret(secret.to_owned())).await?.0,
     };
     Ok(())
 }

@@ -9,14 +9,14 @@ use swarm_manager_core::api::{
     SetCertificateLife, SetClusterBackups, SetDockerSettings, SetEncryption, SetHealthPort, SetNodeLoss,
     SetPrivileges, SetProxy,
 };
-use swarm_model::{AlertFormat, Constraint, ProxySettings};
+use swarm_model::{AlertFormat, Constraint, Principal, ProxySettings};
 use swarm_pki::JoinToken;
 use swarm_proto::convert::WireField;
 use swarm_proto::v1;
 use swarm_proto::v1::clusters_server::Clusters;
 use tonic::{Request, Response, Status};
 
-use super::callers::split_principal;
+use super::callers::{principal, split_principal};
 use super::grpc_status::from_convert_error;
 use super::{Reply, ResponseStream, stream_response, views};
 use crate::alerts::{
@@ -42,8 +42,9 @@ fn proxy_command(request: v1::SetProxyRequest) -> Result<SetProxy, String> {
 }
 
 impl Clusters for Operations {
-    async fn get(&self, _: Request<v1::GetClusterRequest>) -> Reply<v1::Cluster> {
-        Ok(Response::new(views::wire_cluster(&self.query(GetCluster).await?)))
+    async fn get(&self, request: Request<v1::GetClusterRequest>) -> Reply<v1::Cluster> {
+        let by = principal(&request)?;
+        Ok(Response::new(views::wire_cluster(&self.query(&by, GetCluster).await?)))
     }
 
     async fn get_join_token(
@@ -109,8 +110,9 @@ impl Clusters for Operations {
         Ok(Response::new(views::wire_cluster(&self.command(by, SetHealthPort(port)).await?)))
     }
 
-    async fn get_proxy(&self, _: Request<v1::GetProxyRequest>) -> Reply<v1::ProxyStatus> {
-        let view = self.query(GetProxy).await?;
+    async fn get_proxy(&self, request: Request<v1::GetProxyRequest>) -> Reply<v1::ProxyStatus> {
+        let by = principal(&request)?;
+        let view = self.query(&by, GetProxy).await?;
         let wire_node = |it: ProxyNodeView| v1::proxy_status::Node {
             hostname: it.node.engine.hostname.clone(),
             data_address: it.node.engine.data_address.to_string(),
@@ -151,7 +153,7 @@ impl Clusters for Operations {
     }
 
     async fn get_alert_webhook(&self, _: Request<v1::GetAlertWebhookRequest>) -> Reply<v1::AlertWebhook> {
-        let webhook = Webhook::of(&*self.query(GetSecrets).await?);
+        let webhook = Webhook::of(&*self.query(&Principal::Manager, GetSecrets).await?);
         Ok(Response::new(webhook.as_ref().map(wire_webhook).unwrap_or_default()))
     }
 
@@ -231,7 +233,7 @@ impl Clusters for Operations {
 }
 
 async fn require_webhook(operations: &Operations) -> Result<Webhook, Status> {
-    Webhook::of(&*operations.query(GetSecrets).await?).ok_or_else(|| {
+    Webhook::of(&*operations.query(&Principal::Manager, GetSecrets).await?).ok_or_else(|| {
         Status::failed_precondition(
             "the cluster has no alert webhook; set one with `swarmctl cluster update --alert-webhook URL`",
         )

@@ -14,6 +14,7 @@ use swarm_proto::v1::subscribe_events_request::Begin;
 use swarm_proto::{legacy, v1};
 use tonic::{Request, Status};
 
+use super::callers::split_principal;
 use super::{Reply, ResponseStream, stream_response};
 use crate::operations::Operations;
 
@@ -21,7 +22,7 @@ impl Events for Operations {
     type SubscribeStream = ResponseStream<v1::Event>;
 
     async fn subscribe(&self, request: Request<v1::SubscribeEventsRequest>) -> Reply<Self::SubscribeStream> {
-        let request = request.into_inner();
+        let (by, request) = split_principal(request)?;
         let kinds = request.kinds().map(model_kind).collect::<Result<_, _>>()?;
         let (start, limit) = match request.begin {
             None => (QueryStart::Everything, EventQuery::MAX_EVENTS),
@@ -35,7 +36,7 @@ impl Events for Operations {
                 (QueryStart::Newest, usize::try_from(count).unwrap_or(usize::MAX).min(EventQuery::MAX_EVENTS))
             }
         };
-        let events = self.events(EventQuery { start, kinds, limit }, request.follow).await?;
+        let events = self.events(&by, EventQuery { start, kinds, limit }, request.follow).await?;
         Ok(stream_response(events, |event| Ok(wire_event(&event?))))
     }
 }

@@ -1,14 +1,14 @@
 //! The gRPC service for secrets and configs. A secret's content is sent only to nodes, never to clients.
 
 use swarm_manager_core::api::{CreateFile, FileView, GetFile, ListFiles, RemoveFile, UpdateFile};
-use swarm_model::{FileContent, FileKind, FileVersion};
+use swarm_model::{FileContent, FileKind, FileVersion, Principal};
 use swarm_proto::convert::WireField;
 use swarm_proto::v1;
 use swarm_proto::v1::files_server::Files;
 use tonic::{Request, Response, Status};
 
 use super::Reply;
-use super::callers::split_principal;
+use super::callers::{principal, split_principal};
 use super::grpc_status::from_convert_error;
 use crate::operations::Operations;
 
@@ -19,13 +19,15 @@ impl Files for Operations {
     }
 
     async fn list(&self, request: Request<v1::ListFilesRequest>) -> Reply<v1::ListFilesResponse> {
-        let files = self.query(ListFiles(model_kind(request.into_inner().kind())?)).await?;
+        let by = principal(&request)?;
+        let files = self.query(&by, ListFiles(model_kind(request.into_inner().kind())?)).await?;
         Ok(Response::new(v1::ListFilesResponse { files: files.iter().map(wire_file).collect() }))
     }
 
     async fn get(&self, request: Request<v1::GetFileRequest>) -> Reply<v1::FileObject> {
+        let by = principal(&request)?;
         let request = request.into_inner();
-        let found = self.query(GetFile(model_kind(request.kind())?, request.file)).await?;
+        let found = self.query(&by, GetFile(model_kind(request.kind())?, request.file)).await?;
         let current = found.file.resolve_version(0).filter(|_| found.file.kind == FileKind::Config);
         let content = current.map(|(_, version)| version.content.0.clone()).unwrap_or_default();
         Ok(Response::new(v1::FileObject { content, ..wire_file(&found) }))
@@ -36,7 +38,7 @@ impl Files for Operations {
         let kind = model_kind(request.kind())?;
         let v1::UpdateFileRequest { file, version, labels, content, signal, unchanged_content, .. } = request;
         if let Some(expected) = unchanged_content {
-            self.check_content(GetFile(kind, file.clone()), &FileContent(expected)).await?;
+            self.check_content(&by, GetFile(kind, file.clone()), &FileContent(expected)).await?;
         }
         let (content, signal) = (content.map(FileContent), Some(signal).filter(|signal| !signal.is_empty()));
         let update = UpdateFile { kind, file, version, labels, content, signal };
@@ -53,8 +55,13 @@ impl Files for Operations {
 
 impl Operations {
     /// Fails if the content differs from `expected`. The update's version check catches any later change.
-    async fn check_content(&self, query: GetFile, expected: &FileContent) -> Result<(), Status> {
-        let file = self.query(query).await?.file;
+    async fn check_content(
+        &self,
+        by: &Principal,
+        query: GetFile,
+        expected: &FileContent,
+    ) -> Result<(), Status> {
+        let file = self.query(by, query).await?.file;
         if file.resolve_version(0).is_some_and(|(_, current)| current.content == *expected) {
             return Ok(());
         }

@@ -100,8 +100,9 @@ impl Images for ImageCalls {
         }))
     }
 
-    async fn list(&self, _: Request<v1::ListImagesRequest>) -> Reply<v1::ListImagesResponse> {
-        let images = self.operations.query(ListImages).await?;
+    async fn list(&self, request: Request<v1::ListImagesRequest>) -> Reply<v1::ListImagesResponse> {
+        let by = principal(&request)?;
+        let images = self.operations.query(&by, ListImages).await?;
         Ok(Response::new(v1::ListImagesResponse { images: views::wire_images(&images) }))
     }
 
@@ -148,8 +149,9 @@ impl Images for ImageCalls {
     }
 
     async fn get_defaults(&self, request: Request<v1::GetImageDefaultsRequest>) -> Reply<v1::ImageDefaults> {
+        let by = principal(&request)?;
         let v1::GetImageDefaultsRequest { service_id, digest } = request.into_inner();
-        let service = self.operations.query(GetService(service_id)).await?.service;
+        let service = self.operations.query(&by, GetService(service_id)).await?.service;
         let mut images = service.revisions.values().map(|spec| &spec.task.container.image);
         let not_found = || Status::not_found("the service does not use an image with this digest");
         let image = images.find(|image| image.digest.as_ref() == Some(&digest)).ok_or_else(not_found)?;

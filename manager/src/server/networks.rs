@@ -10,7 +10,7 @@ use swarm_proto::v1::networks_server::Networks;
 use tonic::{Request, Response, Status};
 
 use super::Reply;
-use super::callers::split_principal;
+use super::callers::{principal, split_principal};
 use crate::operations::Operations;
 
 impl Networks for Operations {
@@ -19,14 +19,16 @@ impl Networks for Operations {
         Ok(Response::new(wire_network(&self.command(by, CreateNetwork(network_spec(request)?)).await?)))
     }
 
-    async fn list(&self, _: Request<v1::ListNetworksRequest>) -> Reply<v1::ListNetworksResponse> {
-        let networks = self.query(ListNetworks).await?.iter().map(wire_network).collect();
-        let nodes = self.query(ListRoutingTables).await?.iter().map(wire_table_progress).collect();
+    async fn list(&self, request: Request<v1::ListNetworksRequest>) -> Reply<v1::ListNetworksResponse> {
+        let by = principal(&request)?;
+        let networks = self.query(&by, ListNetworks).await?.iter().map(wire_network).collect();
+        let nodes = self.query(&by, ListRoutingTables).await?.iter().map(wire_table_progress).collect();
         Ok(Response::new(v1::ListNetworksResponse { networks, nodes }))
     }
 
     async fn get(&self, request: Request<v1::GetNetworkRequest>) -> Reply<v1::Network> {
-        Ok(Response::new(wire_network(&self.query(GetNetwork(request.into_inner().network)).await?)))
+        let by = principal(&request)?;
+        Ok(Response::new(wire_network(&self.query(&by, GetNetwork(request.into_inner().network)).await?)))
     }
 
     async fn remove(&self, request: Request<v1::RemoveNetworkRequest>) -> Reply<v1::RemoveNetworkResponse> {

@@ -5,19 +5,22 @@ use swarm_proto::v1;
 use swarm_proto::v1::nodes_server::Nodes;
 use tonic::{Request, Response, Status};
 
-use super::callers::split_principal;
+use super::callers::{principal, split_principal};
 use super::grpc_status::from_convert_error;
 use super::{Reply, usage, views};
 use crate::operations::Operations;
 
 impl Nodes for Operations {
-    async fn list(&self, _: Request<v1::ListNodesRequest>) -> Reply<v1::ListNodesResponse> {
-        let nodes = self.query(ListNodes).await?.iter().map(|node| wire_with_usage(self, node)).collect();
+    async fn list(&self, request: Request<v1::ListNodesRequest>) -> Reply<v1::ListNodesResponse> {
+        let by = principal(&request)?;
+        let nodes =
+            self.query(&by, ListNodes).await?.iter().map(|node| wire_with_usage(self, node)).collect();
         Ok(Response::new(v1::ListNodesResponse { nodes }))
     }
 
     async fn get(&self, request: Request<v1::GetNodeRequest>) -> Reply<v1::Node> {
-        let node = self.query(GetNode(request.into_inner().node)).await?;
+        let by = principal(&request)?;
+        let node = self.query(&by, GetNode(request.into_inner().node)).await?;
         Ok(Response::new(wire_with_usage(self, &node)))
     }
 
@@ -25,7 +28,8 @@ impl Nodes for Operations {
         &self,
         request: Request<v1::ListLeavingDataRequest>,
     ) -> Reply<v1::ListLeavingDataResponse> {
-        let data = self.query(ListDrainData(request.into_inner().node)).await?;
+        let by = principal(&request)?;
+        let data = self.query(&by, ListDrainData(request.into_inner().node)).await?;
         let data = data.into_iter().map(views::wire_drain_data).collect();
         Ok(Response::new(v1::ListLeavingDataResponse { data }))
     }

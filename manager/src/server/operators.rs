@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use swarm_manager_core::api::{GetOperator, GetSecrets, ListOperators, ListVolumes, RemoveOperator};
-use swarm_model::{OperatorAccount, OperatorRole};
+use swarm_model::{OperatorAccount, OperatorRole, Principal};
 use swarm_proto::convert::WireField;
 use swarm_proto::v1;
 use swarm_proto::v1::operators_server::Operators;
@@ -34,17 +34,24 @@ impl Operators for Operations {
     }
 
     async fn list(&self, _: Request<v1::ListOperatorsRequest>) -> Reply<v1::ListOperatorsResponse> {
-        let operators =
-            self.query(ListOperators).await?.iter().map(|account| wire_operator(account)).collect();
+        let operators = self
+            .query(&Principal::Manager, ListOperators)
+            .await?
+            .iter()
+            .map(|account| wire_operator(account))
+            .collect();
         Ok(Response::new(v1::ListOperatorsResponse { operators }))
     }
 
     async fn remove(&self, request: Request<v1::RemoveOperatorRequest>) -> Reply<v1::RemoveOperatorResponse> {
         let (by, request) = split_principal(request)?;
         // The queries come first, because operators who remove themselves lose their connection.
-        let operator = self.query(GetOperator(request.operator)).await?;
-        let (accounts, volumes) = (self.query(ListOperators).await?, self.query(ListVolumes).await?);
-        let cluster = self.query(GetSecrets).await?;
+        let operator = self.query(&Principal::Manager, GetOperator(request.operator)).await?;
+        let (accounts, volumes) = (
+            self.query(&Principal::Manager, ListOperators).await?,
+            self.query(&Principal::Manager, ListVolumes).await?,
+        );
+        let cluster = self.query(&Principal::Manager, GetSecrets).await?;
         self.command(by, RemoveOperator(operator.id.to_string())).await?;
         let invited = accounts.iter().filter(|it| it.created_by == operator.name && it.id != operator.id);
         let (tokens, registered): (Vec<_>, Vec<_>) = invited.partition(|it| it.is_unused_token_of(&operator));

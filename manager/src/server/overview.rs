@@ -7,7 +7,7 @@ use swarm_manager_core::api::{
     Activity, ClusterOverview, ExcludedNodes, Explain, Explanation, Fact, GetOverview, NodeOverview,
     OverviewView, Problem, Remedy, ServiceOverview, SlotState, Subject,
 };
-use swarm_model::{ObjectKind, TaskId, Timestamp};
+use swarm_model::{ObjectKind, Principal, TaskId, Timestamp};
 use swarm_proto::convert::WireField;
 use swarm_proto::v1;
 use swarm_proto::v1::overview_server::Overview;
@@ -15,6 +15,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::{Request, Response, Status};
 
+use super::callers::principal;
 use super::{Reply, ResponseStream, events, stream_response, traffic, usage, views};
 use crate::operations::Operations;
 use crate::task_logs::{LogRequest, LogTarget};
@@ -46,13 +47,15 @@ impl Overview for OverviewCalls {
     type WatchStream = ResponseStream<v1::ClusterOverview>;
 
     async fn get(&self, request: Request<v1::GetOverviewRequest>) -> Reply<v1::ClusterOverview> {
+        let by = principal(&request)?;
         let query = GetOverview { service: service_filter(request.into_inner()), known_version: None };
-        let view = self.operations.query(query).await?;
+        let view = self.operations.query(&by, query).await?;
         let view = view.ok_or_else(|| Status::unavailable("this manager is no longer the leader"))?;
         Ok(Response::new(wire_overview(&self.operations, &view)))
     }
 
     async fn watch(&self, request: Request<v1::GetOverviewRequest>) -> Reply<Self::WatchStream> {
+        let by = principal(&request)?;
         let service = service_filter(request.into_inner());
         let permit = Arc::clone(&self.watch_permits).try_acquire_owned();
         let permit = permit.map_err(|_| {
@@ -61,10 +64,11 @@ impl Overview for OverviewCalls {
         let operations = self.operations.clone();
         let (sender, views) = mpsc::channel(1);
         // The first query runs here, so that an invalid request fails the call itself.
-        let first = operations.query(GetOverview { service: service.clone(), known_version: None }).await?;
+        let first =
+            operations.query(&by, GetOverview { service: service.clone(), known_version: None }).await?;
         tokio::spawn(async move {
             tokio::select! {
-                () = stream_overview(&operations, service, first, &sender) => {}
+                () = stream_overview(&operations, &by, service, first, &sender) => {}
                 () = operations.stop_token.cancelled() => {
                     let _ = sender.try_send(Err(Status::unavailable("this manager is shutting down; restart the watch")));
                 }
@@ -76,12 +80,13 @@ impl Overview for OverviewCalls {
     }
 
     async fn explain(&self, request: Request<v1::ExplainRequest>) -> Reply<v1::Explanation> {
+        let by = principal(&request)?;
         let request = request.into_inner();
         let kind = match request.kind() {
             v1::ObjectKind::Unspecified => None,
             kind => Some(events::model_kind(kind)?),
         };
-        let explained = self.operations.query(Explain { object: request.object, kind }).await?;
+        let explained = self.operations.query(&by, Explain { object: request.object, kind }).await?;
         let last_words = match explained.last_failed_task {
             Some(task) => log_tail(&self.operations, task).await,
             None => Vec::new(),
@@ -153,6 +158,7 @@ type OverviewSender = mpsc::Sender<Result<v1::ClusterOverview, Status>>;
 
 async fn stream_overview(
     operations: &Operations,
+    by: &Principal,
     service: Option<String>,
     mut view: Option<OverviewView>,
     sender: &OverviewSender,
@@ -170,7 +176,7 @@ async fn stream_overview(
             sleep(POLL_INTERVAL).await;
         }
         let known_version = known_version.filter(|_| sent_at.elapsed() < KEEPALIVE_INTERVAL);
-        view = match operations.query(GetOverview { service: service.clone(), known_version }).await {
+        view = match operations.query(by, GetOverview { service: service.clone(), known_version }).await {
             Ok(view) => view,
             Err(error) => {
                 let _ = sender.send_timeout(Err(error.into()), SEND_TIMEOUT).await;

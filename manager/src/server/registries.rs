@@ -2,7 +2,7 @@
 
 use swarm_image::Credentials;
 use swarm_manager_core::api::{ApiError, GetNodeRegistries};
-use swarm_model::{NodeRole, OperatorRole};
+use swarm_model::{NodeRole, OperatorRole, Principal};
 use swarm_proto::v1;
 use swarm_proto::v1::registries_server::Registries;
 use tonic::{Request, Response, Status};
@@ -58,7 +58,7 @@ impl Registries for Operations {
     async fn get_access(&self, request: Request<v1::GetRegistryAccessRequest>) -> Reply<v1::RegistryAccess> {
         let (node, role) = calling_member(&request)?;
         let domain = request.into_inner().name;
-        let needed = self.query(GetNodeRegistries(node)).await?;
+        let needed = self.query(&Principal::Manager, GetNodeRegistries(node)).await?;
         let is_from_domain = |base: &BaseImage| base.registry.as_ref() == Some(&domain);
         let is_needed =
             needed.contains(&domain) || self.task_streams.images_readable_by(node).iter().any(is_from_domain);

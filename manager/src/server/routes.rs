@@ -1,20 +1,21 @@
 //! HTTP routes, their certificates and the ACME settings. No response contains a private key.
 
 use swarm_manager_core::api::{GetSecrets, ListRoutes, RenewCertificate, RouteView, SetAcme};
-use swarm_model::{AcmeSettings, RouteTls, Secret, Timestamp};
+use swarm_model::{AcmeSettings, Principal, RouteTls, Secret, Timestamp};
 use swarm_proto::v1;
 use swarm_proto::v1::routes_server::Routes;
 use tonic::{Request, Response, Status};
 
 use super::Reply;
-use super::callers::split_principal;
+use super::callers::{principal, split_principal};
 use crate::certificates::settings;
 use crate::operations::Operations;
 
 impl Routes for Operations {
-    async fn list(&self, _: Request<v1::ListRoutesRequest>) -> Reply<v1::ListRoutesResponse> {
-        let routes = self.query(ListRoutes).await?;
-        let cluster = self.query(GetSecrets).await?;
+    async fn list(&self, request: Request<v1::ListRoutesRequest>) -> Reply<v1::ListRoutesResponse> {
+        let by = principal(&request)?;
+        let routes = self.query(&by, ListRoutes).await?;
+        let cluster = self.query(&Principal::Manager, GetSecrets).await?;
         let (issuers, now) = (&cluster.issuers, self.engine.clock().now());
         let local_ca = issuers.local_ca.as_ref().map(|(certificate, _)| certificate.clone());
         Ok(Response::new(v1::ListRoutesResponse {
@@ -42,7 +43,7 @@ impl Routes for Operations {
             eab_key_id,
             eab_key,
         } = request;
-        let old = self.query(GetSecrets).await?.issuers.acme.clone();
+        let old = self.query(&Principal::Manager, GetSecrets).await?.issuers.acme.clone();
         let new = AcmeSettings {
             directory: updated_setting("directory", old.directory, directory, settings::validate_directory)?,
             email: updated_setting("email address", old.email, email, settings::validate_email)?,

@@ -9,7 +9,7 @@ use swarm_proto::v1;
 use swarm_proto::v1::services_server::Services;
 use tonic::{Request, Response, Status};
 
-use super::callers::split_principal;
+use super::callers::{principal, split_principal};
 use super::grpc_status::from_convert_error;
 use super::{Reply, views};
 use crate::images::QueryRegistry;
@@ -37,7 +37,7 @@ impl Services for Operations {
         let spec = parse_spec(spec);
         // The spec may be invalid only because the client dropped a field, e.g. the redirect of a route without a port.
         if spec.is_err()
-            && let Ok(current) = self.query(GetService(service_id.clone())).await
+            && let Ok(current) = self.query(&by, GetService(service_id.clone())).await
         {
             check_client_format(&current.service.spec, knows_format).map_err(OperationError::from)?;
         }
@@ -49,13 +49,15 @@ impl Services for Operations {
         }))
     }
 
-    async fn list(&self, _: Request<v1::ListServicesRequest>) -> Reply<v1::ListServicesResponse> {
-        let services = self.query(ListServices).await?.iter().map(views::wire_service).collect();
+    async fn list(&self, request: Request<v1::ListServicesRequest>) -> Reply<v1::ListServicesResponse> {
+        let by = principal(&request)?;
+        let services = self.query(&by, ListServices).await?.iter().map(views::wire_service).collect();
         Ok(Response::new(v1::ListServicesResponse { services }))
     }
 
     async fn get(&self, request: Request<v1::GetServiceRequest>) -> Reply<v1::Service> {
-        let service = self.query(GetService(request.into_inner().service)).await?;
+        let by = principal(&request)?;
+        let service = self.query(&by, GetService(request.into_inner().service)).await?;
         let previous_spec = RollbackService::previous_spec(&service.service).map(|spec| spec.as_ref().into());
         let spec_before_update = service.service.spec_before_update().map(|spec| spec.as_ref().into());
         Ok(Response::new(v1::Service { previous_spec, spec_before_update, ..views::wire_service(&service) }))
@@ -65,7 +67,8 @@ impl Services for Operations {
         &self,
         request: Request<v1::GetServiceRequest>,
     ) -> Reply<v1::ListServiceRevisionsResponse> {
-        let service = self.query(GetService(request.into_inner().service)).await?.service;
+        let by = principal(&request)?;
+        let service = self.query(&by, GetService(request.into_inner().service)).await?.service;
         let revisions = service.revisions.iter().map(|(&number, spec)| v1::ServiceRevision {
             number,
             image: spec.task.container.image.name.clone(),

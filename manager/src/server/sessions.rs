@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::{Stream, stream};
 use swarm_manager_core::api::RenewLeases;
 use swarm_manager_core::interface::CloseReason;
-use swarm_model::{ClaimVerdict, ManagerMessage, NodeId, NodeRole, Registration, Welcome};
+use swarm_model::{ClaimVerdict, ManagerMessage, NodeId, NodeRole, Principal, Registration, Welcome};
 use swarm_pki::Caller;
 use swarm_proto::convert::FromAgent;
 use swarm_proto::v1;
@@ -85,7 +85,7 @@ impl Sessions for SessionCalls {
         let node = calling_node(&request)?;
         let tasks = request.into_inner().tasks;
         let tasks = tasks.iter().filter_map(|task| task.parse().ok()).collect();
-        let granted = self.operations.query(RenewLeases { node, tasks }).await?;
+        let granted = self.operations.query(&Principal::Manager, RenewLeases { node, tasks }).await?;
         let tasks = granted.iter().map(ToString::to_string).collect();
         Ok(Response::new(v1::RenewLeasesResponse { tasks }))
     }

@@ -15,7 +15,7 @@ use swarm_proto::v1::stack::revision::Outcome;
 use swarm_proto::v1::stacks_server::Stacks;
 use tonic::{Request, Response, Status};
 
-use super::callers::split_principal;
+use super::callers::{principal, split_principal};
 use super::grpc_status::from_convert_error;
 use super::{Reply, files, networks, services, volumes};
 use crate::images::QueryRegistry;
@@ -73,14 +73,16 @@ impl Stacks for Operations {
         Ok(Response::new(response))
     }
 
-    async fn list(&self, _: Request<v1::ListStacksRequest>) -> Reply<v1::ListStacksResponse> {
+    async fn list(&self, request: Request<v1::ListStacksRequest>) -> Reply<v1::ListStacksResponse> {
+        let by = principal(&request)?;
         let without_revisions = |view: &StackView| v1::Stack { revisions: Vec::new(), ..wire_stack(view) };
-        let stacks = self.query(ListStacks).await?.iter().map(without_revisions).collect();
+        let stacks = self.query(&by, ListStacks).await?.iter().map(without_revisions).collect();
         Ok(Response::new(v1::ListStacksResponse { stacks }))
     }
 
     async fn get(&self, request: Request<v1::GetStackRequest>) -> Reply<v1::Stack> {
-        Ok(Response::new(wire_stack(&self.query(GetStack(request.into_inner().name)).await?)))
+        let by = principal(&request)?;
+        Ok(Response::new(wire_stack(&self.query(&by, GetStack(request.into_inner().name)).await?)))
     }
 
     async fn rollback(&self, request: Request<v1::RollbackStackRequest>) -> Reply<v1::DeployStackResponse> {

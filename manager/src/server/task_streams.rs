@@ -190,7 +190,7 @@ impl TaskStreams for TaskStreamCalls {
                 | What::ComparePaths(v1::ComparePaths { node, .. })
                 | What::PruneNode(v1::PruneNode { node, .. })
                 | What::FetchLayers(v1::FetchLayers { node, .. }),
-            ) => self.operations.request_node_stream(node, stream_id, manager).await?,
+            ) => self.operations.request_node_stream(&by, node, stream_id, manager).await?,
             (None, what) => {
                 let selector =
                     if matches!(what, What::Connect(_)) { choose_best_task } else { choose_only_task };

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use swarm_manager_core::api::{ListNodeServices, NodeView};
 use swarm_manager_core::interface::CpuUse;
-use swarm_model::NodeState;
+use swarm_model::{NodeState, Principal};
 use swarm_proto::v1;
 use tonic::{Request, Response, Status};
 
@@ -36,8 +36,11 @@ impl v1::usage_server::Usage for Operations {
         let node = calling_node(&request)?;
         let reported = request.into_inner().services;
         // A node may report only the services that it runs, each once. This also bounds the stored report.
-        let mut assigned =
-            if reported.is_empty() { BTreeSet::new() } else { self.query(ListNodeServices(node)).await? };
+        let mut assigned = if reported.is_empty() {
+            BTreeSet::new()
+        } else {
+            self.query(&Principal::Manager, ListNodeServices(node)).await?
+        };
         let mut services = Vec::with_capacity(assigned.len());
         for v1::ServiceUsage { service_id, tasks, cpu_nanos, memory_bytes, connections } in reported {
             if let Some(service) = service_id.parse().ok().filter(|service| assigned.remove(service)) {

@@ -12,7 +12,7 @@ use swarm_proto::v1;
 use swarm_proto::v1::volumes_server::Volumes;
 use tonic::{Request, Response, Status};
 
-use super::callers::split_principal;
+use super::callers::{principal, split_principal};
 use super::grpc_status::from_convert_error;
 use super::{Reply, views};
 use crate::operations::Operations;
@@ -31,13 +31,15 @@ impl Volumes for Operations {
         Ok(Response::new(views::wire_volume(&volume)))
     }
 
-    async fn list(&self, _: Request<v1::ListVolumesRequest>) -> Reply<v1::ListVolumesResponse> {
-        let volumes = self.query(ListVolumes).await?.iter().map(views::wire_volume).collect();
+    async fn list(&self, request: Request<v1::ListVolumesRequest>) -> Reply<v1::ListVolumesResponse> {
+        let by = principal(&request)?;
+        let volumes = self.query(&by, ListVolumes).await?.iter().map(views::wire_volume).collect();
         Ok(Response::new(v1::ListVolumesResponse { volumes }))
     }
 
     async fn get(&self, request: Request<v1::GetVolumeRequest>) -> Reply<v1::Volume> {
-        let volume = self.query(GetVolume(request.into_inner().name)).await?;
+        let by = principal(&request)?;
+        let volume = self.query(&by, GetVolume(request.into_inner().name)).await?;
         Ok(Response::new(views::wire_volume(&volume)))
     }
 
@@ -64,7 +66,7 @@ impl Volumes for Operations {
     async fn set_backups(&self, request: Request<v1::SetBackupsRequest>) -> Reply<v1::Volume> {
         let (by, v1::SetBackupsRequest { name, mut backups }) = split_principal(request)?;
         if let Some(new) = backups.as_mut().filter(|it| !it.knows_format_14)
-            && let Some(current) = &self.query(GetVolume(name.clone())).await?.volume.backups
+            && let Some(current) = &self.query(&by, GetVolume(name.clone())).await?.volume.backups
         {
             let or_current = |new: u32, current: u32| if new > 0 { new } else { current };
             new.keep_daily = or_current(new.keep_daily, current.keep_daily);
@@ -85,7 +87,7 @@ impl Volumes for Operations {
     ) -> Reply<v1::RecordBackupResponse> {
         let (by, v1::RecordBackupRequest { name, inconsistency }) = split_principal(request)?;
         // A manual backup does not release a held schedule, whose next runs would delete the earlier volume's backups.
-        if let Some(schedule) = &self.query(GetVolume(name.clone())).await?.volume.backups {
+        if let Some(schedule) = &self.query(&by, GetVolume(name.clone())).await?.volume.backups {
             self.check_replaces_nothing(&name, schedule).await.map_err(Status::failed_precondition)?;
         }
         let inconsistency = Some(inconsistency).filter(|reason| !reason.is_empty());
@@ -94,10 +96,11 @@ impl Volumes for Operations {
     }
 
     async fn plan_restore(&self, request: Request<v1::PlanRestoreRequest>) -> Reply<v1::RestorePlan> {
+        let by = principal(&request)?;
         let v1::PlanRestoreRequest { name, node, empty } = request.into_inner();
         let node = Some(node).filter(|node| !node.is_empty());
         let plan = self
-            .query(PlanRestore { volume: name, node, empty_volumes: empty.into_iter().collect() })
+            .query(&by, PlanRestore { volume: name, node, empty_volumes: empty.into_iter().collect() })
             .await?;
         Ok(Response::new(v1::RestorePlan {
             node_id: plan.to.id.to_string(),
@@ -112,12 +115,16 @@ impl Volumes for Operations {
         let (by, v1::FinishRestoreRequest { name, node, restored, empty, epoch }) = split_principal(request)?;
         let (restored_volumes, empty_volumes) = (restored.into_iter().collect(), empty.into_iter().collect());
         let finish = FinishRestore { volume: name.clone(), node, restored_volumes, empty_volumes, epoch };
-        self.command(by, finish).await?;
-        Ok(Response::new(views::wire_volume(&self.query(GetAnyVolume(name)).await?)))
+        self.command(by.clone(), finish).await?;
+        Ok(Response::new(views::wire_volume(&self.query(&by, GetAnyVolume(name)).await?)))
     }
 
-    async fn list_unregistered(&self, _: Request<v1::ListVolumesRequest>) -> Reply<v1::ListVolumesResponse> {
-        let volumes = self.query(ListUnregisteredVolumes).await?;
+    async fn list_unregistered(
+        &self,
+        request: Request<v1::ListVolumesRequest>,
+    ) -> Reply<v1::ListVolumesResponse> {
+        let by = principal(&request)?;
+        let volumes = self.query(&by, ListUnregisteredVolumes).await?;
         Ok(Response::new(v1::ListVolumesResponse {
             volumes: volumes.iter().map(views::wire_volume).collect(),
         }))

@@ -7,6 +7,7 @@ use swarm_proto::v1::watch_server::Watch;
 use tokio::sync::Semaphore;
 use tonic::{Request, Status};
 
+use super::callers::split_principal;
 use super::{Reply, ResponseStream, stream_response, views};
 use crate::operations::{Operations, WatchFilter};
 
@@ -28,7 +29,7 @@ impl Watch for WatchCalls {
     type WatchStream = ResponseStream<v1::WatchEvent>;
 
     async fn watch(&self, request: Request<v1::WatchRequest>) -> Reply<Self::WatchStream> {
-        let v1::WatchRequest { services, tasks, nodes, service_id } = request.into_inner();
+        let (by, v1::WatchRequest { services, tasks, nodes, service_id }) = split_principal(request)?;
         let service = match service_id.as_str() {
             "" => None,
             id => Some(id.parse().map_err(|error| Status::invalid_argument(format!("{error}")))?),
@@ -39,7 +40,8 @@ impl Watch for WatchCalls {
                 "too many clients are watching for changes on this manager; retry later",
             )
         })?;
-        let item = self.operations.watch(WatchFilter { services, tasks, nodes, service }, permit).await?;
+        let item =
+            self.operations.watch(&by, WatchFilter { services, tasks, nodes, service }, permit).await?;
         Ok(stream_response(item, |item| {
             let (index, change) = item?;
             Ok(v1::WatchEvent { index, event: views::wire_change(change.as_ref()) })

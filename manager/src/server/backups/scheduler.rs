@@ -72,8 +72,8 @@ impl Operations {
             while work.try_join_next().is_some() {}
             running.retain(|_, (backup, _)| !backup.is_finished());
             // Without a quorum, this check is skipped and the next one retries.
-            let Ok(volumes) = self.query(ListBackupSchedules).await else { continue };
-            let Ok(cluster) = self.query(GetSecrets).await else { continue };
+            let Ok(volumes) = self.query(&Principal::Manager, ListBackupSchedules).await else { continue };
+            let Ok(cluster) = self.query(&Principal::Manager, GetSecrets).await else { continue };
             if let Some(schedule) = &cluster.backups
                 && schedule.overdue_by(self.engine.clock().now()).is_some()
                 && !running.contains_key(CLUSTER_NAME)
@@ -94,7 +94,7 @@ impl Operations {
             if due.iter().all(|(volume, _)| running.contains_key(&volume.name)) {
                 continue;
             }
-            let Ok(views) = self.query(ListVolumes).await else { continue };
+            let Ok(views) = self.query(&Principal::Manager, ListVolumes).await else { continue };
             let users = views
                 .iter()
                 .map(|VolumeView { volume, services, .. }| (&*volume.name, &services[..]))
@@ -194,7 +194,10 @@ impl Operations {
             return Ok(());
         }
         let (name, place) = (volume.to_owned(), Some((&schedule.location).into()));
-        let view = self.query(GetVolume(name.clone())).await.map_err(|error| error.to_string())?;
+        let view = self
+            .query(&Principal::Manager, GetVolume(name.clone()))
+            .await
+            .map_err(|error| error.to_string())?;
         let list = v1::ListBackups { name, place, may_be_empty: true, ..Default::default() };
         let backups = self.request_on_node(schedule, What::ListBackups(list)).await?;
         if !backups.iter().any(|backup| is_foreign(backup, view.volume.created_at)) {

@@ -29,9 +29,9 @@ impl Operations {
         settings: &BackupSchedule,
     ) -> Result<v1::ClusterBackups, Status> {
         check_cluster_backup(settings).map_err(OperationError::from)?;
-        let cluster = self.query(GetSecrets).await?;
+        let cluster = self.query(&Principal::Manager, GetSecrets).await?;
         let destination = self.backup_destination(&cluster, &settings.location).await?;
-        let capture = self.query(CaptureState).await?;
+        let capture = self.query(&Principal::Manager, CaptureState).await?;
         let at_micros = self.engine.clock().now().as_micros();
         let store = async {
             let pack = move || {
@@ -72,7 +72,7 @@ impl Operations {
         &self,
         location: Option<BackupLocation>,
     ) -> Result<v1::ClusterBackups, Status> {
-        let cluster = self.query(GetSecrets).await?;
+        let cluster = self.query(&Principal::Manager, GetSecrets).await?;
         let Some(location) = location else { return Ok(wire_backups(&cluster, Vec::new())) };
         let destination = self.backup_destination(&cluster, &location).await?;
         let job = Job { destination, name: directory(&cluster), task: BackupOperation::List };
@@ -92,7 +92,7 @@ impl Operations {
                 protected_path: "/".into(),
             },
             BackupLocation::Bucket { bucket, prefix, endpoint, region, secret } => {
-                let content = self.query(ReadSecret(secret.clone())).await?.0;
+                let content = self.query(&Principal::Manager, ReadSecret(secret.clone())).await?.0;
                 let credentials = Credentials::parse(&content).map_err(|reason| {
                     Status::failed_precondition(format!(
                         "secret {secret} does not contain S3 credentials: {reason}"
