@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, TryFutureExt};
 use http::{Request, Response};
 use swarm_manager_core::interface::{Operators, RemovedNodes};
-use swarm_model::{Actor, OperatorRole, Principal};
+use swarm_model::{Actor, OperatorRole, Principal, Scope};
 use swarm_pki::{Caller, OperatorIdentity};
 use tokio::sync::watch;
 use tonic::Status;
@@ -19,7 +19,7 @@ use tower::Service;
 
 use super::grpc_status::removed_node_status;
 use super::{forward_to_leader, redaction};
-use crate::operations::permissions::check_permission;
+use crate::operations::permissions::{check_permission, check_scoping};
 
 const PATH_PREFIX: &str = "/swarm.v1.";
 
@@ -71,10 +71,18 @@ impl CallAuthorizer {
             && self.listener != Listener::Task
         {
             request.extensions_mut().insert(self.actor(identity));
+            if let Some(scope) = self.scope(identity) {
+                request.extensions_mut().insert(scope);
+            }
         }
-        let allowed =
-            check_permission(operation_name(request.uri().path()), caller, request.extensions().get());
-        allowed.map_err(Status::permission_denied)
+        let operation = operation_name(request.uri().path());
+        check_permission(operation, caller, request.extensions().get()).map_err(Status::permission_denied)?;
+        let scope = request.extensions().get::<Arc<Scope>>();
+        scope.map_or(Ok(()), |scope| check_scoping(operation, scope)).map_err(Status::permission_denied)
+    }
+
+    fn scope(&self, identity: OperatorIdentity) -> Option<Arc<Scope>> {
+        self.operators.borrow().account(identity.operator)?.scope.clone().map(Arc::new)
     }
 
     /// Rejects removed nodes and operators despite valid certificates. A node's error includes its removal time.
@@ -117,9 +125,11 @@ pub fn split_principal<T>(request: tonic::Request<T>) -> Result<(Principal, T), 
 /// Returns the calling operator, or PERMISSION_DENIED. A call never acts as [`Principal::Manager`].
 pub fn principal<T>(request: &tonic::Request<T>) -> Result<Principal, Status> {
     let actor = request.extensions().get::<Actor>().cloned();
-    actor
-        .map(Principal::Operator)
-        .ok_or_else(|| Status::permission_denied("this request requires operator credentials"))
+    match (actor, request.extensions().get::<Arc<Scope>>()) {
+        (Some(actor), Some(scope)) => Ok(Principal::Scoped(actor, Arc::clone(scope))),
+        (Some(actor), None) => Ok(Principal::Operator(actor)),
+        (None, _) => Err(Status::permission_denied("this request requires operator credentials")),
+    }
 }
 
 impl<S: NamedService> NamedService for GuardedService<S> {
@@ -319,7 +329,7 @@ mod tests {
     fn every_call_is_open_to_exactly_its_audience() {
         let denied = Some(tonic::Code::PermissionDenied);
         let members = [node(NodeRole::Worker), node(NodeRole::Manager)];
-        for (operation, audience, _) in PERMISSIONS {
+        for (operation, audience, ..) in PERMISSIONS {
             let path = &format!("{PATH_PREFIX}{operation}");
             let remote_status =
                 |caller, stated: Option<&str>| call_status(path, Listener::Network, caller, stated);

@@ -27,7 +27,7 @@ impl Stacks for Operations {
         let wire = request
             .spec
             .ok_or_else(|| Status::invalid_argument("invalid request: the stack specification is missing"))?;
-        let v1::StackSpec { name, services, networks, volumes, files, backups } = wire;
+        let v1::StackSpec { name, services, networks, volumes, files, backups, preview: _ } = wire;
         let schedule = |(volume, it): (String, v1::BackupSchedule)| it.try_into().map(|it| (volume, it));
         let backups: BTreeMap<String, BackupSchedule> =
             backups.into_iter().map(schedule).collect::<Result<_, _>>().map_err(from_convert_error)?;
@@ -172,6 +172,7 @@ fn wire_stack(view: &StackView) -> v1::Stack {
         failed_service: Some(
             legacy_text::failed_service(&stack.status.message).unwrap_or_default().to_owned(),
         ),
+        preview: None,
         revisions: stack.revisions.iter().map(|(number, it)| wire_revision(stack, *number, it)).collect(),
     }
 }

@@ -44,10 +44,12 @@ mod option_syntax;
 mod placement;
 mod policy;
 mod port;
+mod preview;
 mod readiness;
 mod resources;
 mod route;
 pub mod route_options;
+mod scope;
 mod service;
 mod session;
 mod spec;
@@ -127,6 +129,7 @@ pub use port::{
     DataPort, FORMER_MANAGER_PORT, HostPort, MANAGER_PORT, MAX_BACKENDS, PortMode, PortNumbers, PortPolicy,
     PortRange, PortSpec, Protocol, SessionAffinity, TrafficPolicy,
 };
+pub use preview::Preview;
 pub use readiness::{PortStatus, ReadinessPolicy};
 pub use resources::{Limits, Resources, format_size};
 pub use route::{
@@ -134,6 +137,7 @@ pub use route::{
     ProxySettings, RateLimit, RedirectTarget, Route, RouteBackend, RouteRules, RouteTls, RoutedService,
     RoutesApplied, RoutesDelta, Sticky, parse_htpasswd,
 };
+pub use scope::{Scope, matches_pattern};
 pub use service::{MAX_DOCKER_AS_SENT_BYTES, Service, ServiceSpec, UpdateState, UpdateStatus};
 pub use session::{
     AgentMessage, Assignment, AssignmentsDelta, CertificateReport, FilesDelta, HostProbe, LogSubscription,

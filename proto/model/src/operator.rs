@@ -2,11 +2,12 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{OperatorId, Timestamp};
+use crate::{OperatorId, Scope, Timestamp};
 
 /// An operator's permission level. Each role includes the roles before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -38,6 +39,9 @@ pub struct OperatorAccount {
     /// The operator's key and certificate details, set once the invitation token has been used.
     #[serde(rename = "enrolment")]
     pub registration: Option<OperatorRegistration>,
+    /// `None` gives the role in the whole cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scope: Option<Scope>,
 }
 
 /// A single-use token with which an operator registers.
@@ -82,6 +86,8 @@ pub struct Actor {
 pub enum Principal {
     /// An authenticated operator, or root on a manager's local socket. The role limits the operation.
     Operator(Actor),
+    /// An operator whose role applies only within a scope. It is never an admin.
+    Scoped(Actor, Arc<Scope>),
     /// The manager itself, with every permission. Never use it for an operation that an operator specified.
     Manager,
 }
@@ -95,8 +101,16 @@ impl Principal {
     /// Returns the operator to record in log entries and the audit trail, or `None` for the manager itself.
     pub fn actor(&self) -> Option<&Actor> {
         match self {
-            Self::Operator(actor) => Some(actor),
+            Self::Operator(actor) | Self::Scoped(actor, _) => Some(actor),
             Self::Manager => None,
+        }
+    }
+
+    /// Returns the caller's scope, or `None` if their role applies in the whole cluster.
+    pub fn scope(&self) -> Option<&Arc<Scope>> {
+        match self {
+            Self::Scoped(_, scope) => Some(scope),
+            Self::Operator(_) | Self::Manager => None,
         }
     }
 }

@@ -138,3 +138,16 @@ impl From<&model::Image> for wire::Image {
         }
     }
 }
+
+impl From<wire::Scope> for swarm_model::Scope {
+    fn from(wire::Scope { stacks, hosts, images }: wire::Scope) -> Self {
+        Self { stacks, hosts, images }
+    }
+}
+
+impl From<&swarm_model::Scope> for wire::Scope {
+    fn from(scope: &swarm_model::Scope) -> Self {
+        let swarm_model::Scope { stacks, hosts, images } = scope.clone();
+        Self { stacks, hosts, images }
+    }
+}

@@ -72,6 +72,7 @@ impl Command for InviteOperator {
             created_by: admission.actor_name(),
             invitation: Some(Invitation { secret, expires_at: admission.now + token_lifetime }),
             registration: None,
+            scope: None,
         };
         Ok(AdmissionDecision::propose_one(
             Action::InviteOperator(Box::new(account)),

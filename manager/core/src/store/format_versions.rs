@@ -441,7 +441,8 @@ structs! {
         #[since(5, "CDI devices on nodes")] devices
     }
     Actor { name, role }
-    OperatorAccount { id, name, role, created_at, created_by, invitation, registration }
+    OperatorAccount { id, name, role, created_at, created_by, invitation, registration, #[since(14, "scoped operators")] scope }
+    Scope { stacks, hosts, images }
     RemovedOperator { name, at, by, until }
     Invitation { secret, expires_at }
     OperatorRegistration { secret, key, at, valid_until }

@@ -69,6 +69,7 @@ fn stack_spec(name: &str, stack: &cluster::Stack, pull: Pull) -> Result<v1::Stac
         volumes: stack.volumes.iter().map(volume).collect(),
         files,
         backups: stack.backup_schedules().map(|(name, schedule)| (name.clone(), schedule.into())).collect(),
+        preview: None,
     })
 }
 
