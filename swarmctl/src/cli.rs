@@ -66,7 +66,7 @@ pub use run::RunArgs;
 pub use service::{LogDisplayArgs, LogSource, LogsArgs, RelocateArgs, ServiceCommand, TaskCommand, WaitArgs};
 pub use stack::{
     ConfigArgs, ConfigSectionArgs, DeployArgs, DownArgs, ForegroundArgs, ImageArgs, ModelFormat, ProjectArgs,
-    ProjectFiles, Pull, StackCommand, StackRestoreArgs, StackSpecArgs, UpArgs, UpOptions,
+    ProjectFiles, Pull, SecretCommandArgs, StackCommand, StackRestoreArgs, StackSpecArgs, UpArgs, UpOptions,
 };
 pub use ui::UiArgs;
 pub use volume::{BackupArgs, PruneArgs, S3Args, VolumeCommand, VolumeRestoreArgs};

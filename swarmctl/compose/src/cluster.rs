@@ -29,6 +29,7 @@ pub use anonymous_volumes::ANONYMOUS_LABEL;
 pub use build::Build;
 pub use local_files::is_upload_name;
 pub use reference_page::reference_page;
+pub use shared_objects::SECRET_COMMAND_LABEL;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -111,6 +112,8 @@ pub struct File {
 pub enum Content {
     Path(String),
     Text(String),
+    /// A value of [`Project::secret_outputs`].
+    CommandOutput(Vec<u8>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! Loads a project: determines its files, variables and name from the command line and the environment.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::Files;
 use crate::budget::ParseBudget;
@@ -60,6 +60,10 @@ pub struct Project {
     pub unset_variables: BTreeSet<String>,
     /// The mounts that `compose run -v` added to the service that it runs.
     pub run_mounts: Vec<RunMount>,
+    /// The names of all secrets in the files, including those that no selected service uses.
+    pub declared_secrets: BTreeSet<String>,
+    /// The output of commands that replaces the sources of secrets. Only the caller fills this map, never a file.
+    pub secret_outputs: BTreeMap<String, Vec<u8>>,
     /// The `x-swarm` options that have no effect in their position in the file.
     pub(crate) misplaced_options: Vec<MisplacedOption>,
 }
@@ -85,6 +89,8 @@ pub fn open(request: &LoadOptions, files: &dyn Files) -> Result<Project, Error> 
         project_name: name,
         has_explicit_name,
         file: found.files.first().map(|text| text.path.clone()).unwrap_or_default(),
+        declared_secrets: application.entries_of("secrets").map(|(name, _)| name.clone()).collect(),
+        secret_outputs: BTreeMap::new(),
         application,
         disabled_services: Map::new(),
         unselected_services: Map::new(),

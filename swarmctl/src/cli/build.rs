@@ -91,8 +91,8 @@ pub struct BuildSecret {
 pub enum SecretSource {
     File(PathBuf),
     Variable(String),
-    /// A literal value from a Compose file.
-    Text(String),
+    /// A value from a Compose file or from `--secret-command`.
+    Value(Vec<u8>),
 }
 
 /// Parses `id=token,src=FILE` or `id=token,env=NAME`. An ID alone selects the variable, or else the file, of that name.

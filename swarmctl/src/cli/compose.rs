@@ -6,7 +6,7 @@ use clap::{Args, Subcommand, ValueEnum};
 
 use super::{
     ConfigArgs, CopyArgs, DownArgs, ExecArgs, FormatArgs, KillArgs, LogDisplayArgs, ProjectArgs, PsArgs,
-    ServicesArgs, StopArgs, StopTimeout, UpArgs, WaitArgs,
+    SecretCommandArgs, ServicesArgs, StopArgs, StopTimeout, UpArgs, WaitArgs,
 };
 use crate::detach_keys::DetachKeys;
 use crate::parse;
@@ -211,6 +211,8 @@ pub struct ComposeBuildArgs {
     /// Set a build argument; without a value, the value comes from the environment
     #[arg(long, value_parser = parse::env, value_name = "NAME[=VALUE]")]
     pub build_arg: Vec<Option<String>>,
+    #[command(flatten)]
+    pub secrets: SecretCommandArgs,
     /// Do not use cached build steps
     #[arg(long)]
     pub no_cache: bool,
@@ -245,6 +247,8 @@ pub struct ComposeRunArgs {
     /// Mount a volume or path, as in the service's volumes key; a path in the project directory may be absolute
     #[arg(short, long, value_name = "[SOURCE:]TARGET[:ro]")]
     pub volume: Vec<String>,
+    #[command(flatten)]
+    pub secrets: SecretCommandArgs,
     /// Publish the service's ports
     #[arg(short = 'P', long)]
     pub service_ports: bool,

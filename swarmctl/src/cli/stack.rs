@@ -196,6 +196,8 @@ pub struct StackSpecArgs {
     pub project: ProjectArgs,
     #[command(flatten)]
     pub images: ImageArgs,
+    #[command(flatten)]
+    pub secrets: SecretCommandArgs,
     /// Override the number of replicas of a service
     #[arg(long, value_parser = parse::key_value, value_name = "SERVICE=REPLICAS")]
     pub scale: Vec<(String, String)>,
@@ -253,6 +255,14 @@ impl ProjectFiles {
         clap::ValueEnum::from_str(&value, false)
             .map_err(|_| format!("invalid {}={value:?}: use auto, direct or upload", Self::ENV_VAR))
     }
+}
+
+// The flag has no environment variable, so that only a command line can make swarmctl run a command.
+#[derive(Debug, Clone, Default, Args)]
+pub struct SecretCommandArgs {
+    /// Use the output of a shell command as the content of a Compose secret, e.g. 'db=sops decrypt db.enc'
+    #[arg(long, value_parser = parse::key_value, value_name = "SECRET=COMMAND")]
+    pub secret_command: Vec<(String, String)>,
 }
 
 /// Where images come from.

@@ -18,6 +18,7 @@ mod progress;
 mod project;
 mod pulled_images;
 pub mod refresh;
+mod secret_commands;
 mod seed_volumes;
 mod traefik;
 mod up_options;
@@ -116,6 +117,8 @@ async fn open_for_deployment(
     if stack_args.up.no_deps {
         project.skip_dependencies(services);
     }
+    secret_commands::check_deployed(client, &project, &stack_args.secrets).await?;
+    secret_commands::run(&mut project, &stack_args.secrets).await?;
     one_off::mounts::create_missing_volumes(client, &project).await?;
     Ok(project)
 }

@@ -28,6 +28,9 @@ pub struct SharedObjects {
     pub service_names: BTreeMap<String, String>,
 }
 
+/// The label of a secret whose content is the output of a command.
+pub const SECRET_COMMAND_LABEL: &str = "swarm.secret.command";
+
 const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 const ENCRYPTED_OPTION: &str = "encrypted";
 
@@ -144,7 +147,10 @@ fn read_files(
         let content = Content::Text(value);
         let mut file = File { labels: BTreeMap::new(), is_template: false, content };
         apply(FILE_RULES, node, &mut file, &format!("{key}.{name}"), &mut stack.notes).map_err(within)?;
-        if let Some(variable) = node.get("environment").filter(|_| node.get("#value").is_none()) {
+        if let Some(output) = project.secret_outputs.get(name).filter(|_| kind == FileKind::Secret) {
+            file.content = Content::CommandOutput(output.clone());
+            file.labels.insert(SECRET_COMMAND_LABEL.to_owned(), "true".to_owned());
+        } else if let Some(variable) = node.get("environment").filter(|_| node.get("#value").is_none()) {
             let variable = text(variable);
             let error = node.error(format!("requires a value for the variable {variable}"));
             return Err(within(error.advice(format!("set {variable} in .env or in the environment"))));

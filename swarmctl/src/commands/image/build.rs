@@ -307,7 +307,7 @@ fn read_secrets(secrets: Vec<BuildSecret>) -> Result<BTreeMap<String, Bytes>> {
                     Failure::failed(format!("build secret {id}: cannot read {}", path.display()))
                         .cause(error.to_string())
                 })?,
-            SecretSource::Text(text) => text.into_bytes(),
+            SecretSource::Value(value) => value,
             SecretSource::Variable(name) => match std::env::var_os(&name) {
                 Some(value) => value.into_encoded_bytes(),
                 None => {

@@ -69,7 +69,8 @@ async fn restart(client: &Client, project: &ProjectArgs, args: &ComposeRestartAr
 }
 
 async fn build(client: &Client, project: &ProjectArgs, args: &ComposeBuildArgs) -> Result<()> {
-    let project = super::open_selected(project, &args.services)?;
+    let mut project = super::open_selected(project, &args.services)?;
+    super::secret_commands::run(&mut project, &args.secrets).await?;
     let mut stack = local_files::to_stack(&project, &super::seed_volumes::list_volumes(client).await?)
         .map_err(project::to_failure)?;
     stack.services.retain(|name, _| args.services.is_empty() || args.services.contains(name));

@@ -81,6 +81,7 @@ fn volume_scope(stack: &cluster::Stack, volume: &str) -> v1::VolumeScope {
 fn read_content(what: &str, content: &Content) -> Result<Vec<u8>> {
     let path = match content {
         Content::Text(text) => return Ok(text.clone().into_bytes()),
+        Content::CommandOutput(output) => return Ok(output.clone()),
         Content::Path(path) => path,
     };
     File::open(path)

@@ -142,7 +142,8 @@ fn build_args(image: &str, build: &Build, quiet: bool, files: &mut Vec<NamedTemp
         id: id.clone(),
         source: match content {
             Content::Path(path) => SecretSource::File(path.into()),
-            Content::Text(text) => SecretSource::Text(text.clone()),
+            Content::Text(text) => SecretSource::Value(text.clone().into_bytes()),
+            Content::CommandOutput(output) => SecretSource::Value(output.clone()),
         },
     };
     let ssh = |(id, path): &(String, Option<String>)| BuildSsh {

@@ -26,6 +26,7 @@ pub async fn run(client: &Client, project: ProjectArgs, args: &ComposeRunArgs) -
         project: ProjectArgs { run_mounts, ..project },
         up: UpOptions::default(),
         images: ImageArgs { no_build: false, build: false, pull: Pull::Missing },
+        secrets: args.secrets.clone(),
         scale: Vec::new(),
         remove_orphans: false,
         force_recreate: false,

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use bytes::Bytes;
+use swarm_compose::cluster::SECRET_COMMAND_LABEL;
 use swarm_compose::text_file;
 use swarm_model::Stack;
 use swarm_proto::v1;
@@ -81,6 +82,10 @@ pub async fn changed_files(client: &Client, plans: &[ServicePlan]) -> Result<Vec
     for plan in plans {
         for file in plan.kept_files.iter().chain(&plan.added_files) {
             let Some(object) = get(client, &file.file_use).await? else { continue };
+            // The local file is the command's input, such as an encrypted file, and not the secret's content.
+            if object.labels.contains_key(SECRET_COMMAND_LABEL) {
+                continue;
+            }
             let content = match read(&file.path) {
                 Ok(content) => content,
                 Err(failure) => {
