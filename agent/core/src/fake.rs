@@ -266,6 +266,7 @@ pub fn test_assignment(task: TaskId, desired: swarm_model::DesiredState) -> swar
         route_ports: Default::default(),
         required_ports: Default::default(),
         keeps_files: false,
+        can_sleep: false,
         settings_version: 0,
     }
 }

@@ -52,6 +52,7 @@ pub mod route_options;
 mod scope;
 mod service;
 mod session;
+mod sleep;
 mod spec;
 mod stack;
 mod stack_history;
@@ -143,6 +144,7 @@ pub use session::{
     AgentMessage, Assignment, AssignmentsDelta, CertificateReport, FilesDelta, HostProbe, LogSubscription,
     ManagerMessage, MeshDelta, Registration, TableVersion, TaskStreamCall, VolumeOrders, Welcome,
 };
+pub use sleep::{SleepPolicy, SleepState};
 pub use spec::{ContainerSpec, Device, ImageRef, Mount, MountKind, PullSource, SpecError, TaskSpec, Ulimit};
 pub use stack::{Stack, StackRevision, StackState, StackStatus, VolumeSpec};
 pub use stack_history::RevisionOutcome;

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Autoscale, CanaryPolicy, CanaryStep, DataOwner, Dependency, EndpointMode, NetworkId, OnNodeLoss,
-    PortSpec, ReadinessPolicy, Route, Schedule, ServiceId, ServiceMode, SessionAffinity, TaskSpec, Timestamp,
-    UpdatePolicy,
+    PortSpec, ReadinessPolicy, Route, Schedule, ServiceId, ServiceMode, SessionAffinity, SleepPolicy,
+    SleepState, TaskSpec, Timestamp, UpdatePolicy,
 };
 
 /// A service as the operator defined it. The cluster does not change it on its own, except by autoscaling.
@@ -49,6 +49,8 @@ pub struct ServiceSpec {
     pub autoscale: Option<Autoscale>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub canary: Option<CanaryPolicy>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sleep: Option<SleepPolicy>,
     #[serde(default, skip_serializing_if = "ReadinessPolicy::is_default")]
     pub readiness: ReadinessPolicy,
     /// How a Docker client spelled this spec. Only the Docker API reads it.
@@ -121,6 +123,9 @@ pub struct Service {
     /// The spec that the last update replaced, if that update created no revision, e.g. because it only scaled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaced_spec: Option<Arc<ServiceSpec>>,
+    /// `None` if the service has never slept. It is not a part of the spec, so sleeping changes no version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sleep_state: Option<SleepState>,
 }
 
 impl Service {

@@ -63,6 +63,9 @@ pub enum AgentMessage {
     RoutesApplied(crate::RoutesApplied),
     /// Request counts, sent every second while the node's proxy runs.
     Traffic(Vec<crate::RouteTraffic>),
+    /// The services that can sleep and had an admitted request held or in flight since the last such message. Sent at
+    /// once for a held request, and then every second. It wakes the services and keeps them awake.
+    Demand(BTreeSet<ServiceId>),
     /// The agent has this version of its secrets and configs.
     FilesReceived(TableVersion),
     /// Requests all tables in full, because a delta's base version did not match the agent's version.
@@ -275,6 +278,9 @@ pub struct Assignment {
     /// The container's writable layer is kept after the task stops, for the next task of the slot.
     #[serde(default, skip_serializing_if = "is_default")]
     pub keeps_files: bool,
+    /// The service may be put to sleep, so the image is kept after the task stops, and a start should be fast.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub can_sleep: bool,
     /// The service's version if it is a standalone container, whose live settings may change. Otherwise 0. It is not
     /// stored, so a new agent process applies the settings again.
     #[serde(skip)]

@@ -1,4 +1,4 @@
-//! Converts autoscaling and canary policies. The spec's validation checks their values.
+//! Converts autoscaling, canary and sleep policies. The spec's validation checks their values.
 
 use std::time::Duration;
 
@@ -9,6 +9,7 @@ use crate::v1 as wire;
 
 nested!(infallible model::Autoscale, wire::Autoscale);
 nested!(infallible model::CanaryPolicy, wire::CanaryPolicy);
+nested!(infallible model::SleepPolicy, wire::SleepPolicy);
 
 enums! {
     CanaryWait as canary_step::Wait: "canary wait" { Interval, Traffic, Promotion };
@@ -56,5 +57,20 @@ impl From<wire::CanaryPolicy> for model::CanaryPolicy {
 impl From<&model::CanaryPolicy> for wire::CanaryPolicy {
     fn from(it: &model::CanaryPolicy) -> Self {
         Self { steps: it.steps.clone(), interval: it.interval.to_wire(), manual: it.is_manual }
+    }
+}
+
+impl From<wire::SleepPolicy> for model::SleepPolicy {
+    fn from(it: wire::SleepPolicy) -> Self {
+        Self { after: Duration::from_millis(it.after_ms), whole_stack: it.whole_stack }
+    }
+}
+
+impl From<&model::SleepPolicy> for wire::SleepPolicy {
+    fn from(it: &model::SleepPolicy) -> Self {
+        Self {
+            after_ms: u64::try_from(it.after.as_millis()).unwrap_or(u64::MAX),
+            whole_stack: it.whole_stack,
+        }
     }
 }

@@ -66,6 +66,7 @@ impl From<&model::Service> for wire::Service {
             ports: service.ports.to_wire(),
             update: service.update.as_ref().map(Into::into),
             desired_tasks: service.replicas(),
+            asleep: service.is_asleep(),
             revisions: service.revisions.keys().copied().collect(),
             on_node_loss: service.spec.on_node_loss().to_wire(),
             ..Self::default()

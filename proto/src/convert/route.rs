@@ -126,6 +126,7 @@ impl Entry<ServiceId, Option<Arc<model::RoutedService>>> for wire::RoutedService
             password_files: password_files.map(|(name, text)| (name, model::Secret::new(text))).collect(),
             auth_backends: read(self.auth_backends)?,
             name: self.service_name,
+            can_sleep: self.can_sleep,
         };
         let is_present = !(row.routes.is_empty() && row.auth_backends.is_empty());
         Ok((read(self.service_id)?, is_present.then(|| Arc::new(row))))
@@ -143,6 +144,7 @@ impl Entry<ServiceId, Option<Arc<model::RoutedService>>> for wire::RoutedService
             password_files: password_files.map(|(name, it)| (name.clone(), it.reveal().to_owned())).collect(),
             auth_backends: row.auth_backends.to_wire(),
             service_name: row.name.clone(),
+            can_sleep: row.can_sleep,
         }
     }
 }

@@ -171,6 +171,7 @@ fn assignments_share_specs_on_the_wire() {
         route_ports: [8080].into(),
         required_ports: [80, 8080].into(),
         keeps_files: true,
+        can_sleep: true,
         settings_version: 7,
         bind_paths: vec!["/srv".to_owned()],
         volume_epochs: [("data".to_owned(), 7)].into(),

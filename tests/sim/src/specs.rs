@@ -281,6 +281,7 @@ pub fn plain_spec(name: &str, replicas: u32) -> ServiceSpec {
         readiness: swarm_model::ReadinessPolicy::default(),
         docker_as_sent: String::new(),
         exposed_ports: Vec::new(),
+        sleep: None,
         endpoint_mode: swarm_model::EndpointMode::Vip,
         session_affinity: swarm_model::SessionAffinity::None,
         depends_on: BTreeMap::new(),

@@ -107,6 +107,7 @@ fn keeps_containers(current: &ServiceSpec, new: &ServiceSpec) -> bool {
         schedule: _,
         autoscale: _,
         canary: _,
+        sleep: _,
         readiness: _,
         // These fields choose which task gets a connection, not who can connect.
         endpoint_mode: _,

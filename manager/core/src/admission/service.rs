@@ -101,6 +101,7 @@ impl Command for CreateService {
             addresses: BTreeMap::new(),
             replica_addresses: BTreeMap::new(),
             replaced_spec: None,
+            sleep_state: None,
         };
         actions.push(Action::CreateService(Box::new(service)));
         let subject = CommandSubject::Service(id);

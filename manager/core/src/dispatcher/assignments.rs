@@ -180,6 +180,7 @@ impl Assignments {
             route_ports: route_backends::proxy_target_ports(service, task, store),
             required_ports: required_ports(store, service, task),
             keeps_files: keeps_writable_layer(store, service, task),
+            can_sleep: false,
             settings_version: if service.spec.is_standalone() { service.version } else { 0 },
         })
     }

@@ -95,6 +95,7 @@ impl ImagePulls {
             route_ports: [].into(),
             required_ports: [].into(),
             keeps_files: false,
+            can_sleep: false,
             settings_version: 0,
         })
     }

@@ -67,6 +67,7 @@ pub(super) fn service_row(service: &Service, store: &Store, tasks: &BackendSourc
         password_files: password_files(routes.iter().map(|(route, _)| route), store),
         auth_backends: auth_backends(service, tasks, store, all.observed),
         name: service.spec.name.clone(),
+        can_sleep: false,
         routes,
     }
 }

@@ -179,6 +179,7 @@ impl Leader {
                     self.timers.set_if_earlier(Timer::Service(service), cx.now + CANARY_CHECK_INTERVAL);
                 }
             }
+            AgentMessage::Demand(_) => {}
             AgentMessage::NeedFullTables => self.dispatcher.resend_all(node, store),
         }
     }

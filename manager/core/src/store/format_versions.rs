@@ -207,6 +207,7 @@ structs! {
         #[since(13, "--route")] routes,
         #[since(13, "--autoscale")] autoscale,
         #[since(13, "--canary")] canary,
+        #[since(14, "--sleep-after")] sleep,
         #[since(14, "--ready-timeout and --ready-ports")] readiness,
         #[since(14, "")] exposed_ports,
         #[since(14, "")] docker_as_sent
@@ -216,6 +217,8 @@ structs! {
     Autoscale { min, max, cpu_nanos, concurrency, scale_down_after }
     CanaryPolicy { steps, interval, is_manual }
     CanaryStep { percent, since, waits_for }
+    SleepPolicy { after, whole_stack }
+    SleepState { is_asleep, since }
     Schedule { cron, time_zone, overlap }
     TaskSpec { container, limits, reservations, restart, placement, force_update }
     ContainerSpec {
@@ -302,6 +305,7 @@ structs! {
         #[since(2, "recording which node holds each replica's data")] data,
         #[since(8, "overlay network addresses")] addresses,
         #[since(14, "the addresses of a single replica")] replica_addresses,
+        #[since(14, "--sleep-after")] sleep_state,
         #[since(14, "")] replaced_spec
     }
     ServiceRecord { service, removed }

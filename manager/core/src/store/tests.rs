@@ -115,6 +115,7 @@ pub(crate) fn spec(name: &str) -> ServiceSpec {
         readiness: swarm_model::ReadinessPolicy::default(),
         docker_as_sent: String::new(),
         exposed_ports: Vec::new(),
+        sleep: None,
         endpoint_mode: swarm_model::EndpointMode::Vip,
         session_affinity: swarm_model::SessionAffinity::None,
         depends_on: BTreeMap::new(),
@@ -150,6 +151,7 @@ pub(crate) fn service(number: u8, name: &str, ports: Vec<PortSpec>) -> Service {
         addresses: BTreeMap::new(),
         replica_addresses: BTreeMap::new(),
         replaced_spec: None,
+        sleep_state: None,
     }
 }
 

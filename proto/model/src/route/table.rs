@@ -30,6 +30,8 @@ pub struct RoutedService {
     pub password_files: BTreeMap<String, Secret>,
     /// This service's tasks for the forward authentication of any route, by [`super::ForwardAuth::target`].
     pub auth_backends: BTreeMap<String, Vec<RouteBackend>>,
+    /// Whether the service sleeps while idle, so that the proxies must report [`crate::AgentMessage::Demand`].
+    pub can_sleep: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

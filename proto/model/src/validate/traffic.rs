@@ -1,9 +1,11 @@
-//! Checks of the policies that decide which tasks get a service's traffic: readiness, autoscaling and canary updates.
+//! Checks of the policies that decide which tasks get a service's traffic: readiness, autoscaling, canary updates and sleep.
 
 use std::time::Duration;
 
 use super::invalid_field;
-use crate::{Autoscale, CanaryPolicy, MAX_BACKENDS, Resources, ServiceMode, ServiceSpec, SpecError};
+use crate::{
+    Autoscale, CanaryPolicy, MAX_BACKENDS, Resources, ServiceMode, ServiceSpec, SleepPolicy, SpecError,
+};
 
 const DURATION_RANGE: std::ops::RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_hours(24);
 const MAX_CANARY_STEPS: usize = 20;
@@ -22,7 +24,22 @@ pub(super) fn check(spec: &ServiceSpec) -> Result<(), SpecError> {
             .and_then(|()| check_canary(spec, canary))
             .map_err(|it| invalid_field("canary", it))?;
     }
-    Ok(())
+    spec.sleep.map_or(Ok(()), |policy| check_sleep(spec, policy)).map_err(|it| invalid_field("sleep", it))
+}
+
+fn check_sleep(spec: &ServiceSpec, policy: SleepPolicy) -> Result<(), String> {
+    let reason = if !SleepPolicy::AFTER_RANGE.contains(&policy.after) {
+        "the idle period must be between 1s and 720h"
+    } else if spec.mode.is_job() {
+        "is not supported for a job"
+    } else if !spec.has_route_backends() {
+        "needs an HTTP route to the service, because only a request through the proxy wakes it"
+    } else if !spec.ports.is_empty() && !policy.whole_stack {
+        "cannot be used with a published port, because a connection to the port would not wake the service"
+    } else {
+        return Ok(());
+    };
+    Err(reason.to_owned())
 }
 
 /// Autoscaling and canary updates both need interchangeable replicas.
@@ -48,7 +65,7 @@ fn check_replicas(spec: &ServiceSpec) -> Result<(), String> {
 fn check_autoscale(spec: &ServiceSpec, autoscale: &Autoscale) -> Result<(), String> {
     let Autoscale { min, max, cpu_nanos, concurrency, scale_down_after } = *autoscale;
     if min == 0 {
-        return Err("min must be at least 1: scaling to zero is not supported".to_owned());
+        return Err("min must be at least 1: to scale to zero, let the service sleep".to_owned());
     }
     if max < min || max as usize > MAX_BACKENDS {
         return Err(format!("max must be between min ({min}) and {MAX_BACKENDS}"));

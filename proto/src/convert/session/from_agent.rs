@@ -11,7 +11,7 @@ use super::volumes::{decode_node_volumes, encode_node_volumes, volume_map};
 use crate::convert::field::{Entry, max_bytes, named, read};
 use crate::convert::{ConvertError, WireField, check_limit, required};
 use crate::v1 as wire;
-use crate::v1::agent_message::{Heartbeat, HostsAnswered, Leaving, Message, NeedFull, Statuses};
+use crate::v1::agent_message::{Demand, Heartbeat, HostsAnswered, Leaving, Message, NeedFull, Statuses};
 
 /// The maximum length of a root certificate's digest, in base36.
 const MAX_DIGEST_BYTES: usize = 64;
@@ -74,6 +74,11 @@ impl TryFrom<wire::AgentMessage> for FromAgent {
                 let limit = model::RouteTraffic::MAX_ENTRIES;
                 check_limit("number of routes in a traffic report", routes.len(), limit)?;
                 AgentMessage::Traffic(read(routes)?)
+            }
+            Message::Demand(Demand { service_ids }) => {
+                let limit = model::RouteTraffic::MAX_ENTRIES;
+                check_limit("number of services in a demand report", service_ids.len(), limit)?;
+                AgentMessage::Demand(read(service_ids)?)
             }
             Message::NeedFull(NeedFull {}) => AgentMessage::NeedFullTables,
             Message::Certified(report) => AgentMessage::Certificate(read(report)?),
@@ -152,6 +157,7 @@ impl From<&AgentMessage> for wire::AgentMessage {
             AgentMessage::Traffic(routes) => {
                 Message::Traffic(wire::TrafficReport { routes: routes.to_wire() })
             }
+            AgentMessage::Demand(services) => Message::Demand(Demand { service_ids: services.to_wire() }),
             AgentMessage::NeedFullTables => Message::NeedFull(NeedFull {}),
             AgentMessage::Certificate(report) => Message::Certified(report.into()),
             AgentMessage::Leaving => Message::Leaving(Leaving {}),

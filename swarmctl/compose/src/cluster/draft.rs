@@ -72,6 +72,7 @@ impl ServiceDraft {
             readiness: swarm_model::ReadinessPolicy::default(),
             docker_as_sent: String::new(),
             exposed_ports: Vec::new(),
+            sleep: None,
         };
         let service = StackService { spec, build: None, pre_start_of: None };
         let network_aliases = [name.to_owned()].into();

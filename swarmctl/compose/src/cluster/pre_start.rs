@@ -59,6 +59,7 @@ fn pre_start_job(name: &str, node: &Node, member: &StackService) -> StackService
         readiness: swarm_model::ReadinessPolicy::default(),
         docker_as_sent: String::new(),
         exposed_ports: Vec::new(),
+        sleep: None,
         on_node_loss: None,
         schedule: None,
         ..service.clone()

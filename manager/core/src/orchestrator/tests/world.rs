@@ -83,6 +83,7 @@ impl World {
             addresses: BTreeMap::new(),
             replica_addresses: BTreeMap::new(),
             replaced_spec: None,
+            sleep_state: None,
         };
         Self {
             now: START,

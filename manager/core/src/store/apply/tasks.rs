@@ -237,6 +237,7 @@ mod tests {
             addresses: [].into(),
             replica_addresses: [].into(),
             replaced_spec: None,
+            sleep_state: None,
         };
         let task = |slot: u16| {
             let offset = Cluster::FIRST_TASK_OFFSET + slot;

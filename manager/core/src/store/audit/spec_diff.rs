@@ -114,6 +114,7 @@ impl SpecFields {
         spec.routes.iter().for_each(|route| fields.add_route(route));
         fields.set_text("autoscale", spec.autoscale.map(|it| it.to_string()).unwrap_or_default());
         fields.set_text("canary", spec.canary.as_ref().map(ToString::to_string).unwrap_or_default());
+        fields.set_text("sleep-after", spec.sleep.map(|it| it.to_string()).unwrap_or_default());
         fields.set_text(
             "readiness",
             Some(spec.readiness).filter(|it| !it.is_default()).map(|it| it.to_string()).unwrap_or_default(),

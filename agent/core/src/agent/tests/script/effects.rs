@@ -31,6 +31,7 @@ pub(super) fn show_message(message: AgentMessage) -> String {
         }
         AgentMessage::RoutesApplied(applied) => format!("send {applied:?}"),
         AgentMessage::Traffic(entries) => format!("send {} traffic entries", entries.len()),
+        AgentMessage::Demand(services) => format!("send demand for {} services", services.len()),
         AgentMessage::NeedFullTables => "send need-full".to_owned(),
         AgentMessage::Certificate(it) => format!("send certified {}", it.root_digest),
         AgentMessage::HostListeners(programs) => format!("send listening {programs:?}"),
