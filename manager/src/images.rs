@@ -74,9 +74,15 @@ pub struct PullRequest {
     pub login: Option<Credentials>,
 }
 
-/// A cloneable handle to this manager's image store.
+/// A cloneable handle to this manager's image store, and the party for which the handle acts.
 #[derive(Clone)]
-pub struct Images(Arc<ImagesInner>);
+pub struct Images(Arc<ImagesInner>, Requester);
+
+#[derive(Clone, Default)]
+struct Requester {
+    /// The stack that new names belong to.
+    stack: Option<String>,
+}
 
 struct ImagesInner {
     engine: Engine,
@@ -113,24 +119,32 @@ impl Images {
         engine: Engine,
         peers: Peers,
     ) -> Result<Self, StoreError> {
-        Ok(Self(Arc::new(ImagesInner {
-            engine,
-            content: ContentStore::open(directory)?,
-            registry: (BTreeMap::new(), Registry::new(registries.clone())).into(),
-            options: registries,
-            transfer_permits: Semaphore::new(MAX_IMAGE_TRANSFERS),
-            peers,
-            fetch_permits: Semaphore::new(MAX_BLOB_FETCHES),
-            gc_lock: Arc::default(),
-            unnamed_digests: Mutex::default(),
-            gc_run_lock: Mutex::new(()),
-            deployment_lock: RwLock::default(),
-            reserved_names: Mutex::default(),
-            name_written: Notify::new(),
-            peer_tracker: std::sync::Mutex::default(),
-            frame_cache: Mutex::default(),
-            config_cache: std::sync::Mutex::default(),
-        })))
+        Ok(Self(
+            Arc::new(ImagesInner {
+                engine,
+                content: ContentStore::open(directory)?,
+                registry: (BTreeMap::new(), Registry::new(registries.clone())).into(),
+                options: registries,
+                transfer_permits: Semaphore::new(MAX_IMAGE_TRANSFERS),
+                peers,
+                fetch_permits: Semaphore::new(MAX_BLOB_FETCHES),
+                gc_lock: Arc::default(),
+                unnamed_digests: Mutex::default(),
+                gc_run_lock: Mutex::new(()),
+                deployment_lock: RwLock::default(),
+                reserved_names: Mutex::default(),
+                name_written: Notify::new(),
+                peer_tracker: std::sync::Mutex::default(),
+                frame_cache: Mutex::default(),
+                config_cache: std::sync::Mutex::default(),
+            }),
+            Requester::default(),
+        ))
+    }
+
+    /// Returns a handle that acts for `stack`. An empty name means no stack.
+    pub fn for_stack(&self, stack: &str) -> Self {
+        Self(Arc::clone(&self.0), Requester { stack: (!stack.is_empty()).then(|| stack.to_owned()) })
     }
 
     pub fn content(&self) -> &ContentStore {
@@ -287,12 +301,15 @@ impl Images {
             manifest_bytes: target.size,
             total_bytes,
             platform: model_platform(platform),
+            stack: None,
+            is_private: false,
         };
         self.store_name(by, image).await
     }
 
     /// Writes a name. An image has its placeholder name ([`Image::untagged_name`]) only while it has no other name.
     async fn store_name(&self, by: Principal, mut image: Image) -> Result<Arc<Image>, ImageError> {
+        (image.stack, image.is_private) = (self.1.stack.clone(), false);
         let placeholder = image.untagged_name();
         let mut existing = self.0.engine.query(ListImages).await?;
         existing.retain(|other| other.digest == image.digest);

@@ -223,6 +223,7 @@ fn convert_request(params: wire::BuildImage, files: &Path) -> Result<BuildReques
         without_network,
         extra_hosts,
         shm_bytes,
+        stack: _,
     } = params;
     let normalize = |name: &String| name.parse::<Reference>().map(|name| name.to_string());
     let names = names.iter().map(normalize).collect::<Result<_, _>>().map_err(|error| chain(&error))?;

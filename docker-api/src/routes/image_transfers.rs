@@ -215,7 +215,9 @@ pub async fn load(call: ApiCall) -> Result {
         while let Some(data) = call.next_chunk().await? {
             for chunk in upload_chunks(data) {
                 // Sending fails if the manager has already read all the data that it needs.
-                let _ = sender.send(v1::LoadImageRequest { chunk, keeps_untagged: true }).await;
+                let _ = sender
+                    .send(v1::LoadImageRequest { chunk, keeps_untagged: true, ..Default::default() })
+                    .await;
             }
         }
         Ok::<_, Error>(())

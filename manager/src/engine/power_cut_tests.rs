@@ -110,6 +110,8 @@ fn image(number: usize) -> Image {
         manifest_bytes: 1,
         total_bytes: 1,
         platform: Platform { os: "linux".to_owned(), arch: "amd64".to_owned() },
+        stack: None,
+        is_private: false,
     }
 }
 

@@ -37,9 +37,10 @@ impl Operations {
         by: Principal,
         source: impl Read + Send + 'static,
         keeps_untagged: bool,
+        stack: &str,
     ) -> Result<Vec<Arc<Image>>, OperationError> {
         self.engine.check_disk_space()?;
-        Ok(self.images.load(by, source, keeps_untagged).await?)
+        Ok(self.images.for_stack(stack).load(by, source, keeps_untagged).await?)
     }
 
     /// Creates an image whose top layer is the tar archive in `source`.
@@ -57,12 +58,12 @@ impl Operations {
     pub async fn load_built_image(
         &self,
         by: Principal,
-        names: Vec<Reference>,
+        (names, stack): (Vec<Reference>, &str),
         source: impl Read + Send + 'static,
         pinned: Option<PinnedLayers>,
     ) -> Result<Vec<Arc<Image>>, OperationError> {
         self.engine.check_disk_space()?;
-        Ok(self.images.load_built(by, source, names, pinned).await?)
+        Ok(self.images.for_stack(stack).load_built(by, source, names, pinned).await?)
     }
 
     /// Dropping the receiver cancels the pull. A lack of disk space fails at once; any other error is the last item.

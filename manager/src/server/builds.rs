@@ -28,7 +28,7 @@ type ImportResult = Result<v1::BuiltImage, OperationError>;
 pub fn relay_build(
     operations: Operations,
     by: Principal,
-    (build, names): (Id, Vec<String>),
+    (build, v1::BuildImage { names, stack, .. }): (Id, v1::BuildImage),
     from_node: ResponseStream<v1::FromTask>,
 ) -> ResponseStream<v1::FromTask> {
     let (to_operator, receiver) = mpsc::channel(QUEUE_CAPACITY);
@@ -36,7 +36,7 @@ pub fn relay_build(
         let images = operations.images.clone();
         let (auditor, actor, image_names) = (operations.clone(), by.clone(), names.clone());
         let note = |failure| record_build_failure(auditor, actor, image_names, failure);
-        let load = |archive| import_image(operations, by, (build, names), archive);
+        let load = |archive| import_image(operations, by, (build, names, stack), archive);
         tokio::select! {
             last = relay_messages(from_node, &to_operator, load, note) => if let Some(last) = last {
                 let _ = to_operator.send(last).await;
@@ -112,12 +112,12 @@ async fn record_build_failure(
 async fn import_image(
     operations: Operations,
     by: Principal,
-    (build, names): (Id, Vec<String>),
+    (build, names, stack): (Id, Vec<String>, String),
     archive: Upload,
 ) -> ImportResult {
     let (started, pinned) = (Instant::now(), operations.task_streams.take_pinned_layers(build));
     let names = names.iter().map(|name| parse_new_name(name)).collect::<Result<Vec<_>, _>>()?;
-    let images = operations.load_built_image(by, names, archive, pinned).await?;
+    let images = operations.load_built_image(by, (names, &stack), archive, pinned).await?;
     let image = images.first().map(|image| image.name.as_str());
     tracing::info!(image, ms = started.elapsed().as_millis(), "stored a built image");
     Ok(v1::BuiltImage { images: views::wire_images(&images) })

@@ -64,7 +64,7 @@ impl Images for ImageCalls {
         let first = start_upload(&mut stream).await?;
         let _ = sender.try_send(Ok(first.chunk));
         let uploading = tokio::spawn(receive_upload(stream, |request| request.chunk, sender));
-        let loaded = self.operations.load_images(by, archive, first.keeps_untagged).await;
+        let loaded = self.operations.load_images(by, archive, first.keeps_untagged, &first.stack).await;
         uploading.abort();
         Ok(Response::new(v1::LoadImageResponse { images: views::wire_images(&loaded?) }))
     }

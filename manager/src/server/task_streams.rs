@@ -94,12 +94,7 @@ impl TaskStreams for TaskStreamCalls {
                 if let Some(name) = params.names.first().filter(|_| params.is_for_deployment) {
                     self.operations.images.reserve_for_deployment(name).await;
                 }
-                Ok(Response::new(builds::relay_build(
-                    self.operations.clone(),
-                    by,
-                    (id, params.names),
-                    messages,
-                )))
+                Ok(Response::new(builds::relay_build(self.operations.clone(), by, (id, params), messages)))
             }
             _ => unreachable!("it was looked at"),
         }

@@ -38,7 +38,7 @@ fn client(cluster: &Cluster) -> v1::images_client::ImagesClient<Channel> {
 async fn load(cluster: &Cluster, archive: &[u8]) -> Result<Vec<v1::Image>, Status> {
     let chunks: Vec<_> = archive
         .chunks(1_000)
-        .map(|chunk| v1::LoadImageRequest { chunk: chunk.to_vec().into(), keeps_untagged: false })
+        .map(|chunk| v1::LoadImageRequest { chunk: chunk.to_vec().into(), ..Default::default() })
         .collect();
     Ok(client(cluster).load(tokio_stream::iter(chunks)).await?.into_inner().images)
 }

@@ -16,6 +16,12 @@ pub struct Image {
     /// The size of all blobs.
     pub total_bytes: u64,
     pub platform: Platform,
+    /// The stack for which the tag was built or loaded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stack: Option<String>,
+    /// Whether the tag hides no registry image from other stacks, because a scoped operator chose its name.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_private: bool,
 }
 
 impl Image {

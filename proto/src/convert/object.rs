@@ -136,6 +136,7 @@ impl From<&model::Image> for wire::Image {
             digest: image.digest.clone(),
             total_bytes: image.total_bytes,
             platform: image.platform.to_wire(),
+            stack: image.stack.clone().unwrap_or_default(),
         }
     }
 }

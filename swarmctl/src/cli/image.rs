@@ -38,6 +38,9 @@ pub enum ImageCommand {
         /// Archive to read [default: stdin]
         #[arg(short, long, value_name = "FILE")]
         input: Option<PathBuf>,
+        /// Stack that the images belong to; operators who are limited to that stack can use them
+        #[arg(long, value_name = "STACK")]
+        stack: Option<String>,
         /// Do not show progress
         #[arg(short, long)]
         quiet: bool,

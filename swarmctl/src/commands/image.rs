@@ -29,7 +29,7 @@ pub async fn run(client: &Client, command: ImageCommand) -> Result<()> {
             inspect::history(client, image, &inspect::HistoryOptions { no_trunc, quiet, format }).await
         }
         ImageCommand::Inspect { images, format } => inspect::inspect(client, images, format.as_ref()).await,
-        ImageCommand::Load { input, quiet } => load(client, input, quiet).await,
+        ImageCommand::Load { input, stack, quiet } => load(client, input, stack, quiet).await,
         ImageCommand::Ls { name, list: args } => list(client, name, &args).await,
         // `--all` has no effect, because tagged images are pruned too.
         ImageCommand::Prune { all: _, filter, force } => super::prune::images(client, &filter, force).await,
@@ -51,7 +51,10 @@ pub async fn run(client: &Client, command: ImageCommand) -> Result<()> {
     }
 }
 
-async fn load(client: &Client, input: Option<PathBuf>, quiet: bool) -> Result<()> {
+async fn load(client: &Client, input: Option<PathBuf>, stack: Option<String>, quiet: bool) -> Result<()> {
+    if stack.is_some() {
+        crate::older_managers::require_format(client, 14, "--stack").await?;
+    }
     let (reader, total): (Box<dyn AsyncRead + Send + Unpin>, Option<u64>) = match &input {
         Some(path) => {
             let open = |error: std::io::Error| {
@@ -73,6 +76,8 @@ async fn load(client: &Client, input: Option<PathBuf>, quiet: bool) -> Result<()
     let failed = std::sync::Arc::new(std::sync::Mutex::new(None));
     let shows_progress = !quiet && std::io::stderr().is_terminal();
     let stream = chunk_stream(reader, total, shows_progress, std::sync::Arc::clone(&failed));
+    let stack = stack.unwrap_or_default();
+    let stream = stream.map(move |chunk| v1::LoadImageRequest { stack: stack.clone(), ..chunk });
     let response = client.images().load(stream).await;
     if let Some(error) = failed.lock().ok().and_then(|mut failed| failed.take()) {
         return Err(error);
@@ -113,7 +118,7 @@ fn chunk_stream(
                         ));
                     }
                     Some((
-                        v1::LoadImageRequest { chunk: buffer.freeze(), keeps_untagged: false },
+                        v1::LoadImageRequest { chunk: buffer.freeze(), ..Default::default() },
                         (reader, sent),
                     ))
                 }

@@ -461,6 +461,8 @@ impl World {
             manifest_bytes: 1,
             total_bytes: 1,
             platform: Platform { os: "linux".to_owned(), arch: "amd64".to_owned() },
+            stack: None,
+            is_private: false,
         };
         self.send_command(PutImage(image));
     }

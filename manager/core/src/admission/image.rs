@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use swarm_model::{Image, PullSource, Service, SpecError};
+use swarm_model::{Image, PullSource, Service, SpecError, check_service_name};
 
 use super::{Admission, AdmissionDecision, Command, CommandSubject, MAX_IMAGES};
 use crate::store::Action;
@@ -20,8 +20,14 @@ impl Command for PutImage {
     type Response = Arc<Image>;
 
     fn admit(self, admission: &mut Admission<'_>) -> Result<AdmissionDecision, ApiError> {
-        let Self(image) = self;
+        let Self(mut image) = self;
         admission.require_cluster()?;
+        image.stack.take_if(|_| admission.store.state_format() < 14);
+        image
+            .stack
+            .as_deref()
+            .map_or(Ok(()), check_service_name)
+            .map_err(|it| ApiError::Invalid(SpecError::Name(it)))?;
         if image.name.is_empty() {
             return Err(ApiError::Invalid(SpecError::Missing { field: "image" }));
         }
@@ -34,9 +40,10 @@ impl Command for PutImage {
             }));
         }
         let existing = admission.store.image(&image.name);
-        if existing
-            .is_some_and(|existing| existing.digest == image.digest && existing.platform == image.platform)
-        {
+        let is_same = |it: &Arc<Image>| {
+            (&it.digest, &it.platform, &it.stack) == (&image.digest, &image.platform, &image.stack)
+        };
+        if existing.is_some_and(is_same) {
             return Ok(AdmissionDecision::AlreadyDone(CommandSubject::Image(image.name)));
         }
         if existing.is_none() && admission.store.images().count() >= MAX_IMAGES {

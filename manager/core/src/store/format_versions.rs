@@ -450,7 +450,11 @@ structs! {
     RemovedOperator { name, at, by, until }
     Invitation { secret, expires_at }
     OperatorRegistration { secret, key, at, valid_until }
-    Image { name, version, created_at, digest, manifest_bytes, total_bytes, platform }
+    Image {
+        name, version, created_at, digest, manifest_bytes, total_bytes, platform,
+        #[since(14, "")] stack,
+        #[since(14, "scoped operators")] is_private
+    }
     Volume {
         #[since(9, "a dot in a volume's name", has_dots)] name,
         version, created_at, labels, scope, owner, nodes, removed, moving, stale_copies, move_failure,

@@ -13,6 +13,8 @@ use crate::yaml_node::{Node, Value};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Build {
+    /// The stack that the image belongs to.
+    pub stack: String,
     /// A directory on the client's machine, or a repository URL.
     pub context: String,
     /// The Dockerfile's path, relative to the context.
@@ -69,7 +71,7 @@ pub static KEY_RULES: &[KeyRule<Build>] = &[
 
 /// Translates a `build` section. `key` is the dotted path of `node`, for notes.
 pub fn read(node: &Node, key: &str, shared: &SharedObjects, stack: &mut Stack) -> Result<Build, Error> {
-    let mut build = Build::default();
+    let mut build = Build { stack: shared.project.clone(), ..Build::default() };
     apply(KEY_RULES, node, &mut build, key, &mut stack.notes)?;
     for (id, source) in std::mem::take(&mut build.unresolved_secrets) {
         let name = shared.secrets.get(&source).cloned().unwrap_or_default();

@@ -56,6 +56,8 @@ fn record_fixture() -> String {
         manifest_bytes: 7,
         total_bytes: 70,
         platform: Platform { os: "linux".to_owned(), arch: "amd64".to_owned() },
+        stack: None,
+        is_private: false,
     };
     world.command(PutImage(image)).expect("it is done");
     let (name, content) = ("conf".to_owned(), FileContent("a = b".to_owned().into()));

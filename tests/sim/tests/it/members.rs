@@ -182,6 +182,8 @@ fn followers_serve_replicated_state_without_stale_reads() {
         manifest_bytes: 1,
         total_bytes: 1,
         platform: swarm_model::Platform { os: "linux".to_owned(), arch: "amd64".to_owned() },
+        stack: None,
+        is_private: false,
     };
     world.command(PutImage(image)).unwrap();
     let id = world.send_to(follower, Request::query(ListImages));

@@ -84,5 +84,7 @@ fn image(client: u32, number: u32) -> Image {
         manifest_bytes: 1_000,
         total_bytes: 100_000_000,
         platform: Platform { os: "linux".to_owned(), arch: "amd64".to_owned() },
+        stack: None,
+        is_private: false,
     }
 }
