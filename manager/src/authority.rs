@@ -3,6 +3,7 @@
 //! A node's ID is derived from its public key, so a join that is repeated with the same key yields the same node.
 
 mod operators;
+mod tokens;
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
@@ -69,6 +70,8 @@ pub struct NodeAdmission {
 pub enum AdmissionError {
     #[error("invalid operator token: {0}")]
     InvalidOperatorToken(swarm_pki::ParseOperatorTokenError),
+    #[error("invalid token: {0}")]
+    InvalidAccessToken(swarm_pki::ParseAccessTokenError),
     #[error("invalid join token: {0}")]
     InvalidToken(swarm_pki::ParseTokenError),
     #[error(
@@ -127,12 +130,6 @@ impl ClusterAuthority {
         let view = self.engine.command(by, rotate).await?;
         info!("root CA rotation started");
         Ok(view)
-    }
-
-    /// Returns the root certificate that join tokens pin, and all trusted root certificates, in PEM format.
-    pub async fn root_certificates(&self) -> Result<(String, String), AdmissionError> {
-        let cluster = self.cluster().await?;
-        Ok((cluster.root_certificate.clone(), cluster.trusted_roots()))
     }
 
     pub async fn join_token(&self, role: NodeRole) -> Result<JoinToken, AdmissionError> {
@@ -342,7 +339,7 @@ impl ClusterAuthority {
         Ok(())
     }
 
-    async fn cluster(&self) -> Result<Arc<Cluster>, AdmissionError> {
+    pub(crate) async fn cluster(&self) -> Result<Arc<Cluster>, AdmissionError> {
         Ok(self.engine.query(GetSecrets).await?)
     }
 }

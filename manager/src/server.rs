@@ -99,6 +99,7 @@ impl Operations {
             hostname: Arc::clone(&self.hostname),
             removed_nodes: self.engine.removed_nodes(),
             operators: self.engine.operators(),
+            clock: self.engine.clock(),
         };
         let mut routes = Routes::builder();
         macro_rules! add {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use rustls::ServerConfig;
-use swarm_model::ClusterId;
+use swarm_model::{ClusterId, OperatorKind};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinHandle;
@@ -33,6 +33,8 @@ const MAX_CONCURRENT_HANDSHAKES: usize = 1_024;
 /// calls, so the lifetime limit frees the slots of idle connections for other callers.
 const MAX_ANONYMOUS_CONNECTIONS: usize = 256;
 const ANONYMOUS_CONNECTION_LIFETIME: Duration = Duration::from_secs(30);
+/// A connection outlives its certificate, so this limits the access that one exchange of a reusable token gives.
+const TOKEN_CONNECTION_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 /// The maximum number of authenticated connections that wait for the server to accept them.
 const MAX_QUEUED_CONNECTIONS: usize = 64;
 /// The delay after a failed accept, which means that file descriptors or memory ran out.
@@ -137,10 +139,10 @@ async fn authenticate(
             "the client certificate belongs to another cluster ({caller_cluster})"
         )));
     }
-    match revoked.register(id) {
-        Some(close_signal) => Ok(Connection::revocable(stream, caller, close_signal)),
-        None => limited(stream, caller),
-    }
+    let Some(close_signal) = revoked.register(id) else { return limited(stream, caller) };
+    let connection = Connection::revocable(stream, caller, close_signal);
+    let is_token = matches!(caller, Caller::Operator(it) if it.kind == OperatorKind::Token);
+    Ok(if is_token { connection.with_lifetime(TOKEN_CONNECTION_LIFETIME) } else { connection })
 }
 
 /// Accepts root and the user that runs this process. Must be called within a tokio runtime.

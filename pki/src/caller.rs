@@ -51,10 +51,14 @@ impl<S> Connection<S> {
         Self { close_signal: Some(close_signal), ..Self::new(stream, caller) }
     }
 
+    /// Closes the connection after `limit`.
+    pub(crate) fn with_lifetime(self, limit: Duration) -> Self {
+        Self { deadline: Some(Box::pin(tokio::time::sleep(limit))), ..self }
+    }
+
     /// Creates a connection that holds `permit` and closes after `limit`.
     pub(crate) fn limited(stream: S, caller: Caller, limit: Duration, permit: OwnedSemaphorePermit) -> Self {
-        let deadline = Some(Box::pin(tokio::time::sleep(limit)));
-        Self { deadline, _permit: Some(permit), ..Self::new(stream, caller) }
+        Self { _permit: Some(permit), ..Self::new(stream, caller) }.with_lifetime(limit)
     }
 
     fn is_revoked(&self, context: &Context<'_>) -> bool {

@@ -177,7 +177,7 @@ async fn join_at(
     let invalid_response = |source: IssueResponseError| {
         AttemptError::Fatal(JoinError::InvalidResponse { address: address.to_owned(), source })
     };
-    let root_pem = fetch_root(address).await?;
+    let root_pem = fetch_root(address).await?.root_certificate;
     let root = CertificateDer::from_pem_slice(root_pem.as_bytes())
         .map_err(|error| invalid_response(IssueResponseError::Root(error)))?;
     if RootDigest::from_der(&root) != request.token.root {
@@ -251,12 +251,12 @@ async fn renew_at(address: &str, old: &Credentials, advertised: &str) -> Result<
     check_same_node(address, old, new_membership(address, credentials, issued))
 }
 
-pub(crate) async fn fetch_root(address: &str) -> Result<String, AttemptError> {
+pub(crate) async fn fetch_root(address: &str) -> Result<v1::GetRootResponse, AttemptError> {
     let channel = connect(address, None, unverified_config()).await.map_err(dial_error)?;
     let mut call = tonic::Request::new(v1::GetRootRequest {});
     call.set_timeout(CALL_TIMEOUT);
     let invalid_response = CertificateAuthorityClient::new(channel).get_root(call).await;
-    Ok(invalid_response.map_err(|status| call_error(address, &status))?.into_inner().root_certificate)
+    Ok(invalid_response.map_err(|status| call_error(address, &status))?.into_inner())
 }
 
 fn build_credentials(

@@ -35,9 +35,9 @@ pub use identity::{IdentityError, NodeIdentity};
 pub use join::{IssueResponseError, JoinError, JoinRequest, Membership, join, rejoin, renew};
 pub use manager_address::{ManagerAddressError, manager_addresses, port_of, with_port};
 pub use operator::{
-    OperatorCredentials, OperatorDialler, OperatorIdentity, OperatorToken, ParseOperatorTokenError,
-    RegisterError, Registration, Unreachable, fetch_roots_and_managers, operator_tls_config,
-    register_operator, renew_operator,
+    AccessToken, OperatorCredentials, OperatorDialler, OperatorIdentity, OperatorToken,
+    ParseAccessTokenError, ParseOperatorTokenError, RegisterError, Registration, Unreachable, exchange_token,
+    fetch_roots_and_managers, operator_tls_config, register_operator, renew_operator,
 };
 pub use peers::{PeerStream, PeerTls};
 pub use revocation::RevocationList;

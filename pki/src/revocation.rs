@@ -41,6 +41,12 @@ impl RevocationList {
         });
     }
 
+    /// Closes a member's open connections. The member may connect again.
+    pub fn disconnect(&self, member: Id) {
+        let connections = self.table().open_connections.remove(&member).unwrap_or_default();
+        connections.iter().filter_map(Weak::upgrade).for_each(|signal| signal.trigger());
+    }
+
     pub fn contains(&self, member: Id) -> bool {
         self.table().revoked.contains(&member)
     }

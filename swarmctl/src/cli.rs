@@ -23,6 +23,7 @@ mod route_group;
 mod run;
 mod service;
 mod stack;
+mod token;
 mod ui;
 mod volume;
 
@@ -68,6 +69,7 @@ pub use stack::{
     ConfigArgs, ConfigSectionArgs, DeployArgs, DownArgs, ForegroundArgs, ImageArgs, ModelFormat, ProjectArgs,
     ProjectFiles, Pull, SecretCommandArgs, StackCommand, StackRestoreArgs, StackSpecArgs, UpArgs, UpOptions,
 };
+pub use token::{CreateTokenArgs, OperatorTokenArgs, SetScopeArgs, TokenCommand};
 pub use ui::UiArgs;
 pub use volume::{BackupArgs, PruneArgs, S3Args, VolumeCommand, VolumeRestoreArgs};
 
@@ -78,7 +80,8 @@ pub struct Cli {
     /// Context that selects the cluster, e.g. "dev" for the local cluster that `swarmd dev` starts
     #[arg(long, global = true, env = CONTEXT_ENV_VAR, value_name = "NAME")]
     pub context: Option<String>,
-    /// Node to use instead of a context: unix:///PATH or ssh://[USER@]HOST[:PORT]
+    /// Node to use instead of a context: unix:///PATH or ssh://[USER@]HOST[:PORT]. With SWARMCTL_TOKEN, the
+    /// managers: HOST[:PORT], separated by commas
     #[arg(short = 'H', long, env = HOST_ENV_VAR, value_name = "URL")]
     pub host: Option<String>,
     #[command(subcommand)]
@@ -127,6 +130,9 @@ pub enum Command {
     /// Create, join and manage a cluster
     #[command(subcommand)]
     Cluster(ClusterCommand),
+    /// Manage reusable tokens, with which CI jobs access the cluster
+    #[command(subcommand)]
+    Token(TokenCommand),
     /// Manage contexts, which select the cluster that commands use
     #[command(subcommand)]
     Context(ContextCommand),

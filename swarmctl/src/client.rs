@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
+use swarm_model::OperatorRole;
 use swarm_pki::OperatorDialler;
 use swarm_proto::v1;
 use tonic::transport::{Channel, Endpoint, Uri};
@@ -12,6 +13,7 @@ use crate::context::{ContextEntry, ContextStore, RemoteContext, Target};
 use crate::failure::{Failure, FailureCode, Result};
 use crate::ssh::Destination;
 use crate::ssh::tunnel::Tunnel;
+use crate::token_login::TokenLogin;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a call is retried. Managers that lost their leader elect another within a second or two.
@@ -30,6 +32,8 @@ pub struct Client {
 #[derive(Clone)]
 enum Transport {
     Tls(OperatorDialler),
+    /// TLS without a context.
+    Token(OperatorRole),
     Ssh,
 }
 
@@ -39,6 +43,7 @@ impl Client {
         match target {
             Target::Socket(path) => Self::connect_socket(path).await,
             Target::Managers(remote) => Self::connect_managers(remote).await,
+            Target::Token(login) => Self::connect_token(login).await,
             Target::SshNode(host) => {
                 Tunnel::to_node(host.clone(), "swarmctl").connect().await.map(Self::for_node)
             }
@@ -99,6 +104,20 @@ impl Client {
         let dialler = dialler.map_err(|error| unusable(error.to_string()))?;
         let channel = dialler.connect().await.map_err(|error| Failure::unreachable(&error))?;
         Ok(Self { channel, remote: Some((name.clone(), Transport::Tls(dialler))) })
+    }
+
+    async fn connect_token(login: &TokenLogin) -> Result<Self> {
+        let dialler = login.dialler().await?;
+        let channel = dialler.connect().await.map_err(|error| Failure::unreachable(&error))?;
+        Ok(Self { channel, remote: Some((String::new(), Transport::Token(dialler.role()))) })
+    }
+
+    pub fn role(&self) -> OperatorRole {
+        match &self.remote {
+            Some((_, Transport::Tls(dialler))) => dialler.role(),
+            Some((_, Transport::Token(role))) => *role,
+            Some((_, Transport::Ssh)) | None => OperatorRole::Admin,
+        }
     }
 
     pub fn is_remote(&self) -> bool {
@@ -221,6 +240,11 @@ impl Client {
                 "{command} applies to a single node, but this context connects to the whole cluster"
             ))
             .hint(format!("swarmctl -H ssh://USER@HOST {command}"))),
+            Some((_, Transport::Token(_))) => {
+                Err(Failure::usage(format!("{command} must be run locally on the node"))
+                    .cause("a token connects to remote managers")
+                    .hint(format!("run as root on the node, without the token: swarmctl {command}")))
+            }
             Some((name, Transport::Tls(_))) => {
                 Err(Failure::usage(format!("{command} must be run locally on the node"))
                     .cause(format!("context {name:?} connects to remote managers"))

@@ -41,6 +41,7 @@ mod stop_and_start;
 mod stop_timeout;
 mod task;
 mod time_flag;
+mod token;
 mod top;
 mod ui;
 mod version;
@@ -117,10 +118,10 @@ pub async fn run(cli: Cli) -> Result<ExitCode> {
     let client = Client::connect(&target).await?;
     let remote = match &target {
         Target::Managers(remote) => Some(remote),
-        Target::Socket(_) | Target::SshNode(_) | Target::SshManagers { .. } => None,
+        Target::Socket(_) | Target::Token(_) | Target::SshNode(_) | Target::SshManagers { .. } => None,
     };
     let renewal = Renewal::start(&client, remote);
-    let place = SelectedCluster::new(cli.host.as_deref(), cli.context.as_deref(), &target);
+    let place = SelectedCluster::new(cli.host.as_deref(), cli.context.as_deref(), client.role());
     let outcome = dispatch(&client, cli.command, &place).await;
     if !renewal.finish().await
         && let Some(RemoteContext { managers, .. }) = remote
@@ -134,6 +135,7 @@ async fn dispatch(client: &Client, mut command: Command, place: &SelectedCluster
     short_names::expand(client, &mut command).await;
     match command {
         Command::Cluster(command) => cluster::run(client, command).await?,
+        Command::Token(command) => token::run(client, command).await?,
         Command::Status(args) => return overview::status(client, &args).await,
         Command::Explain(args) => overview::explain(client, &args).await?,
         Command::Node(command) => node::run(client, command).await?,

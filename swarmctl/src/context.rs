@@ -16,6 +16,7 @@ use swarm_pki::OperatorCredentials;
 
 use crate::failure::{Failure, Result};
 use crate::ssh::Destination;
+use crate::token_login::{TOKEN_ENV_VAR, TokenLogin, TokenSource, is_address_list};
 use crate::wait_until::WaitUntil;
 pub use storage::{ContextStore, check_name};
 
@@ -30,6 +31,8 @@ pub const CONTEXT_ENV_VAR: &str = "SWARMCTL_CONTEXT";
 pub enum Target {
     Socket(PathBuf),
     Managers(RemoteContext),
+    /// Managers that are reached with a token from the environment, without a context.
+    Token(TokenLogin),
     /// A node's local socket, reached through SSH.
     SshNode(Destination),
     /// A cluster that the context `name` reaches through SSH: the hosts to try, and the cluster's ID.
@@ -59,11 +62,7 @@ pub struct SelectedCluster {
 }
 
 impl SelectedCluster {
-    pub fn new(host: Option<&str>, context: Option<&str>, target: &Target) -> Self {
-        let role = match target {
-            Target::Socket(_) | Target::SshNode(_) | Target::SshManagers { .. } => OperatorRole::Admin,
-            Target::Managers(remote) => remote.credentials.identity().role,
-        };
+    pub fn new(host: Option<&str>, context: Option<&str>, role: OperatorRole) -> Self {
         if let Some(host) = host {
             let name = host.rsplit('/').next().unwrap_or(host).to_owned();
             return Self { name, role, target_args: ["--host".to_owned(), host.to_owned()] };
@@ -96,8 +95,15 @@ pub enum ContextEntry {
     },
 }
 
-/// Resolves the endpoint: `--host`, else the given context, else the current context, else the local daemon.
+/// Resolves the endpoint: a token with its addresses, else `--host`, else the given context, else the current context,
+/// else the local daemon.
 pub fn resolve_target(host: Option<String>, context: Option<&str>) -> Result<Target> {
+    let has_current = || ContextStore::open().and_then(|files| files.current()).is_ok_and(|it| it.is_some());
+    let has_context =
+        || host.as_deref().map_or_else(|| context.is_some() || has_current(), |it| !is_address_list(it));
+    if let Some(source) = TokenSource::from_env(has_context)? {
+        return TokenLogin::new(source, host.as_deref(), context).map(Target::Token);
+    }
     if let Some(host) = host {
         if host.starts_with("ssh://") {
             return host.parse().map(Target::SshNode).map_err(Failure::usage);
@@ -147,7 +153,10 @@ fn default_target() -> Result<Target> {
 fn parse_socket_url(endpoint: &str) -> Result<PathBuf> {
     endpoint.strip_prefix("unix://").map(PathBuf::from).ok_or_else(|| {
         Failure::usage(format!("invalid socket address {endpoint:?}"))
-            .cause("--host must be unix:///PATH or ssh://[USER@]HOST; TCP connections require a context")
+            .cause(format!(
+                "--host must be unix:///PATH or ssh://[USER@]HOST; TCP connections require a context \
+                 or {TOKEN_ENV_VAR}, which is not set"
+            ))
             .hint("swarmctl context create NAME --manager HOST --token TOKEN")
     })
 }

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::process::ExitCode;
 
-use swarm_pki::Unreachable;
+use swarm_pki::{JoinError, RegisterError, Unreachable};
 
 /// The exit codes, which are part of the stable interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -159,6 +159,32 @@ impl From<tonic::Status> for Failure {
             message.to_owned()
         };
         Self::new(code, what)
+    }
+}
+
+impl From<&RegisterError> for Failure {
+    fn from(error: &RegisterError) -> Self {
+        match error {
+            RegisterError::Manager(JoinError::Unreachable(tried)) => {
+                Self::unreachable(&Unreachable(tried.clone()))
+            }
+            RegisterError::Manager(JoinError::Rejected { message, code, .. }) => match code {
+                tonic::Code::PermissionDenied | tonic::Code::Unauthenticated => {
+                    Self::new(FailureCode::NotAllowed, message.clone())
+                }
+                _ => Self::failed(message.clone()),
+            },
+            RegisterError::WrongRoot { .. } => {
+                Self::new(FailureCode::NotAllowed, "the manager's CA certificate does not match the token")
+                    .cause(error.to_string())
+                    .hint("ask an admin for a new token: swarmctl cluster operator-token")
+            }
+            other => {
+                let reason = std::error::Error::source(other).map_or_else(String::new, ToString::to_string);
+                let failure = Self::failed(other.to_string());
+                if reason.is_empty() { failure } else { failure.cause(reason) }
+            }
+        }
     }
 }
 

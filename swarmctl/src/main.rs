@@ -31,6 +31,7 @@ mod route_auth;
 mod route_urls;
 mod routes;
 mod ssh;
+mod token_login;
 mod wait_until;
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use ring::digest::{SHA256, digest};
 use swarm_manager_core::api::{InviteOperator, RegisterOperator, RenewOperator};
-use swarm_model::{OperatorAccount, OperatorId, OperatorRole, Principal};
+use swarm_model::{OperatorAccount, OperatorId, OperatorRole, Principal, Scope, Timestamp};
 use swarm_pki::{JoinSecret, OperatorIdentity, OperatorToken, SigningRequest};
 
 use super::{AdmissionError, ClusterAuthority, load_authority, load_issuer};
@@ -28,12 +28,14 @@ impl ClusterAuthority {
         by: Principal,
         name: String,
         role: OperatorRole,
+        scope: Option<Scope>,
         token_lifetime: Duration,
     ) -> Result<(OperatorToken, Arc<OperatorAccount>), AdmissionError> {
         let cluster = self.cluster().await?;
         let token =
             OperatorToken { root: load_authority(&cluster)?.root_digest(), secret: JoinSecret::generate() };
-        let invite = InviteOperator { name, role, secret_hash: digest_of(&token.secret), token_lifetime };
+        let invite =
+            InviteOperator { name, role, scope, secret_hash: digest_of(&token.secret), token_lifetime };
         let account = self.engine.command(by, invite).await?;
         Ok((token, account))
     }
@@ -62,16 +64,21 @@ impl ClusterAuthority {
         self.issue_grant(&request, account).await
     }
 
-    async fn issue_grant(
+    pub(super) async fn issue_grant(
         &self,
         request: &SigningRequest,
         account: Arc<OperatorAccount>,
     ) -> Result<OperatorGrant, AdmissionError> {
         let cluster = self.cluster().await?;
-        let identity = OperatorIdentity { operator: account.id, role: account.role, cluster: cluster.id };
+        let identity = OperatorIdentity {
+            operator: account.id,
+            role: account.role,
+            kind: account.kind(),
+            cluster: cluster.id,
+        };
         let now = self.engine.clock().system_time();
-        let until = account.registration.as_ref().map_or(0, |it| it.valid_until.as_micros());
-        let until = SystemTime::UNIX_EPOCH + Duration::from_micros(until);
+        let until = account.certificate_expiry(self.engine.clock().now());
+        let until = SystemTime::UNIX_EPOCH + until.since(Timestamp::ZERO);
         let chain = load_issuer(&cluster)?.issue_operator(request, &identity, &account.name, now, until);
         let certificate_chain = chain.map_err(AdmissionError::Authority)?;
         let managers = self.manager_addresses();
@@ -79,7 +86,7 @@ impl ClusterAuthority {
     }
 }
 
-fn digest_of(secret: &JoinSecret) -> [u8; 32] {
+pub(super) fn digest_of(secret: &JoinSecret) -> [u8; 32] {
     let digest = digest(&SHA256, secret.reveal().as_bytes());
     digest.as_ref().try_into().expect("SHA-256 has 32 bytes")
 }

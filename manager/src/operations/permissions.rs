@@ -56,6 +56,7 @@ use Scoping::{Denied, Limited, Open};
 
 /// Every operation, sorted by name for binary search.
 pub const PERMISSIONS: &[Permission] = &[
+    ("CertificateAuthority/ExchangeToken", Everyone, Read, Open),
     ("CertificateAuthority/GetClock", Everyone, Local, Open),
     ("CertificateAuthority/GetRoot", Everyone, Read, Open),
     ("CertificateAuthority/IssueNodeCertificate", Everyone, Write, Open),
@@ -130,9 +131,11 @@ pub const PERMISSIONS: &[Permission] = &[
     ("Nodes/ListLeavingData", Readers, Read, Limited),
     ("Nodes/Remove", Admins, Write, Denied),
     ("Nodes/Update", Admins, Write, Denied),
+    ("Operators/CreateToken", Admins, Write, Denied),
     ("Operators/Invite", Admins, Write, Denied),
     ("Operators/List", Admins, Read, Denied),
     ("Operators/Remove", Admins, Write, Denied),
+    ("Operators/SetScope", Admins, Write, Denied),
     ("Overview/Explain", Readers, Read, Limited),
     ("Overview/Get", Readers, Read, Limited),
     ("Overview/Watch", Readers, Read, Limited),
@@ -253,6 +256,14 @@ pub fn check_permission(
     let who = actor.map_or_else(String::new, |actor| format!("you are {actor}; "));
     Err(format!("{who}{} {audience}", operation.replacen('/', ".", 1)))
 }
+
+/// The operations that grant access which would outlive the revocation of the caller's token.
+pub const CLOSED_TO_TOKENS: [&str; 4] = [
+    "CertificateAuthority/RenewOperatorCertificate",
+    "Operators/CreateToken",
+    "Operators/Invite",
+    "Operators/SetScope",
+];
 
 /// Fails if the operation is closed to scoped callers.
 pub fn check_scoping(operation: &str, scope: &Scope) -> Result<(), String> {

@@ -17,9 +17,14 @@ impl CertificateAuthority for Operations {
     async fn get_root(&self, request: Request<v1::GetRootRequest>) -> Reply<v1::GetRootResponse> {
         let is_operator = matches!(request.extensions().get(), Some(Caller::Operator(_)));
         let managers = if is_operator { self.authority.manager_addresses() } else { Vec::new() };
-        let (root_certificate, root_certificates) = self.authority.root_certificates().await?;
-        let now = now_micros();
-        Ok(Response::new(v1::GetRootResponse { root_certificate, now, root_certificates, managers }))
+        let cluster = self.authority.cluster().await?;
+        Ok(Response::new(v1::GetRootResponse {
+            root_certificate: cluster.root_certificate.clone(),
+            now: now_micros(),
+            root_certificates: cluster.trusted_roots(),
+            managers,
+            former_roots: cluster.former_roots.clone(),
+        }))
     }
 
     async fn get_clock(&self, _: Request<v1::GetClockRequest>) -> Reply<v1::GetClockResponse> {
@@ -68,6 +73,15 @@ impl CertificateAuthority for Operations {
         let grant = self.authority.register_operator(&csr, &token).await?;
         info!(operator = grant.account.name, role = %grant.account.role, "issued an operator certificate");
         Ok(Response::new(operator_response(grant)))
+    }
+
+    async fn exchange_token(
+        &self,
+        request: Request<v1::ExchangeTokenRequest>,
+    ) -> Reply<v1::IssueOperatorCertificateResponse> {
+        let v1::ExchangeTokenRequest { csr, proof } = request.into_inner();
+        let proof = proof.ok_or_else(|| Status::invalid_argument("the request has no token"))?;
+        Ok(Response::new(operator_response(self.authority.exchange_token(&csr, proof).await?)))
     }
 
     async fn renew_operator_certificate(

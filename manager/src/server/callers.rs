@@ -4,12 +4,13 @@ use std::convert::Infallible;
 use std::future::ready;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, TryFutureExt};
 use http::{Request, Response};
 use swarm_manager_core::interface::{Operators, RemovedNodes};
-use swarm_model::{Actor, OperatorRole, Principal, Scope};
+use swarm_model::{Actor, OperatorKind, OperatorRole, Principal, Scope};
 use swarm_pki::{Caller, OperatorIdentity};
 use tokio::sync::watch;
 use tonic::Status;
@@ -19,9 +20,12 @@ use tower::Service;
 
 use super::grpc_status::removed_node_status;
 use super::{forward_to_leader, redaction};
-use crate::operations::permissions::{check_permission, check_scoping};
+use crate::engine::Clock;
+use crate::operations::permissions::{CLOSED_TO_TOKENS, check_permission, check_scoping};
 
 const PATH_PREFIX: &str = "/swarm.v1.";
+/// How long a call waits for this manager to apply the account that its certificate needs.
+const ACCOUNT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A gRPC service whose calls are checked against the permissions table.
 #[derive(Debug, Clone)]
@@ -37,6 +41,7 @@ pub struct CallAuthorizer {
     pub hostname: Arc<str>,
     pub removed_nodes: watch::Receiver<RemovedNodes>,
     pub operators: watch::Receiver<Operators>,
+    pub clock: Clock,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,33 +61,81 @@ impl<S> GuardedService<S> {
 }
 
 impl CallAuthorizer {
-    /// Authorises a call. Removed nodes and operators, and callers without permission, get PERMISSION_DENIED. For a
-    /// forwarded call, both the forwarding manager and the original caller are checked.
-    fn authorize(&self, request: &mut Request<Body>) -> Result<(), Status> {
-        let caller = |request: &Request<Body>| request.extensions().get::<Caller>().copied();
-        self.check_not_removed(caller(request))?;
+    /// Replaces a forwarding manager with the original caller, unless that manager was removed.
+    fn identify(&self, request: &mut Request<Body>) -> Result<(), Status> {
+        self.check_not_removed(request.extensions().get().copied())?;
         if self.listener == Listener::Local {
             request.extensions_mut().insert(forward_to_leader::root_actor(&self.hostname));
         }
         forward_to_leader::apply_caller_header(request);
-        let caller = caller(request);
+        Ok(())
+    }
+
+    /// Returns a wait for the caller's account, if the certificate needs an account that this manager lacks.
+    fn wait_for_account(&self, request: &Request<Body>) -> Option<impl Future<Output = ()> + use<>> {
+        let Some(Caller::Operator(OperatorIdentity { operator, kind, .. })) =
+            request.extensions().get().copied()
+        else {
+            return None;
+        };
+        let is_known =
+            move |all: &Operators| all.account(operator).is_some() || all.removal(operator).is_some();
+        if kind == OperatorKind::Unscoped || is_known(&self.operators.borrow()) {
+            return None;
+        }
+        let mut operators = self.operators.clone();
+        Some(async move {
+            let _ = tokio::time::timeout(ACCOUNT_TIMEOUT, operators.wait_for(is_known)).await;
+        })
+    }
+
+    /// Authorises an identified call. Removed nodes and operators, and callers without permission, get
+    /// PERMISSION_DENIED.
+    fn authorize(&self, request: &mut Request<Body>) -> Result<(), Status> {
+        let caller = request.extensions().get::<Caller>().copied();
         self.check_not_removed(caller)?;
         if let Some(Caller::Operator(identity)) = caller
             && self.listener != Listener::Task
         {
-            request.extensions_mut().insert(self.actor(identity));
-            if let Some(scope) = self.scope(identity) {
+            let (actor, scope) = self.access(identity).map_err(Status::permission_denied)?;
+            request.extensions_mut().insert(actor);
+            if let Some(scope) = scope {
                 request.extensions_mut().insert(scope);
             }
         }
         let operation = operation_name(request.uri().path());
         check_permission(operation, caller, request.extensions().get()).map_err(Status::permission_denied)?;
+        if matches!(caller, Some(Caller::Operator(it)) if it.kind == OperatorKind::Token)
+            && CLOSED_TO_TOKENS.contains(&operation)
+        {
+            return Err(Status::permission_denied(format!(
+                "a reusable token cannot grant access, because that access would outlive the token; {} \
+                 requires a context or a manager's local socket",
+                operation.replacen('/', ".", 1)
+            )));
+        }
         let scope = request.extensions().get::<Arc<Scope>>();
         scope.map_or(Ok(()), |scope| check_scoping(operation, scope)).map_err(Status::permission_denied)
     }
 
-    fn scope(&self, identity: OperatorIdentity) -> Option<Arc<Scope>> {
-        self.operators.borrow().account(identity.operator)?.scope.clone().map(Arc::new)
+    /// Returns the operator's name, role and scope. Only an unscoped operator's certificate is valid without its
+    /// account; the ID then serves as the name.
+    fn access(&self, identity: OperatorIdentity) -> Result<(Actor, Option<Arc<Scope>>), String> {
+        let OperatorIdentity { operator, role, kind, .. } = identity;
+        match self.operators.borrow().account(operator) {
+            Some(account) if kind == OperatorKind::Token && account.is_expired(self.clock.now()) => {
+                Err(format!("the token {} has expired", account.name))
+            }
+            Some(account) if account.kind() == kind => {
+                Ok((Actor { name: account.name.clone(), role }, account.scope.clone().map(Arc::new)))
+            }
+            None if kind == OperatorKind::Unscoped => Ok((Actor { name: operator.to_string(), role }, None)),
+            Some(_) | None => Err(format!(
+                "the account of this certificate was not found on {}: the account was replaced, the cluster \
+                 was restored from an older backup, or this manager is behind the others",
+                self.hostname
+            )),
+        }
     }
 
     /// Rejects removed nodes and operators despite valid certificates. A node's error includes its removal time.
@@ -93,6 +146,9 @@ impl CallAuthorizer {
                 None => Ok(()),
             },
             Some(Caller::Operator(identity)) => match self.operators.borrow().removal(identity.operator) {
+                Some(record) if identity.kind == OperatorKind::Token => Err(Status::permission_denied(
+                    format!("the token {} was revoked by {}", record.name, record.by),
+                )),
                 Some(record) => Err(Status::permission_denied(format!(
                     "the operator {} was removed by {}; an admin can create a new token with \
                      `swarmctl cluster operator-token`",
@@ -102,14 +158,6 @@ impl CallAuthorizer {
             },
             Some(Caller::Root | Caller::Anonymous) | None => Ok(()),
         }
-    }
-
-    /// Returns the operator's name and role. Uses the ID as the name until this manager has applied the account.
-    fn actor(&self, identity: OperatorIdentity) -> Actor {
-        let operators = self.operators.borrow();
-        let account = operators.account(identity.operator);
-        let name = account.map_or_else(|| identity.operator.to_string(), |account| account.name.clone());
-        Actor { name, role: identity.role }
     }
 }
 
@@ -138,7 +186,10 @@ impl<S: NamedService> NamedService for GuardedService<S> {
 
 impl<S> Service<Request<Body>> for GuardedService<S>
 where
-    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send + 'static>,
+    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send + 'static>
+        + Clone
+        + Send
+        + 'static,
 {
     type Response = Response<Body>;
     type Error = Infallible;
@@ -152,6 +203,25 @@ where
         if self.authorizer.listener == Listener::Local {
             request.extensions_mut().insert(Caller::Root);
         }
+        if let Err(status) = self.authorizer.identify(&mut request) {
+            return ready(Ok(status.into_http())).boxed();
+        }
+        let Some(wait) = self.authorizer.wait_for_account(&request) else {
+            return self.call_identified(request);
+        };
+        let mut this = self.clone();
+        wait.then(move |()| this.call_identified(request)).boxed()
+    }
+}
+
+impl<S> GuardedService<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send + 'static>,
+{
+    fn call_identified(
+        &mut self,
+        mut request: Request<Body>,
+    ) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
         if let Err(status) = self.authorizer.authorize(&mut request) {
             return ready(Ok(status.into_http())).boxed();
         }
@@ -163,6 +233,9 @@ where
         self.service.call(request).map_ok(move |it| redaction::redact_response(it, rewrite)).boxed()
     }
 }
+
+#[cfg(test)]
+mod account_tests;
 
 #[cfg(test)]
 mod tests {
@@ -180,7 +253,7 @@ mod tests {
 
     fn operator(role: OperatorRole) -> Caller {
         let (operator, cluster) = (OperatorId::from_u128(3), ClusterId::from_u128(2));
-        Caller::Operator(OperatorIdentity { operator, role, cluster })
+        Caller::Operator(OperatorIdentity { operator, role, kind: OperatorKind::Unscoped, cluster })
     }
 
     #[test]
@@ -249,6 +322,7 @@ mod tests {
             paths.map(|(path, ..)| *path).collect::<Vec<_>>()
         };
         let everyone = [
+            "CertificateAuthority/ExchangeToken",
             "CertificateAuthority/GetClock",
             "CertificateAuthority/GetRoot",
             "CertificateAuthority/IssueNodeCertificate",
@@ -300,7 +374,13 @@ mod tests {
             watch::channel([(NodeId::from_u128(9), removed_nodes)].into_iter().collect());
         let through = tower::service_fn(|_: Request<Body>| ready(Ok(Response::new(Body::empty()))));
         let (_, operators) = watch::channel(Operators::default());
-        let gate = CallAuthorizer { listener, hostname: "node-1".into(), removed_nodes, operators };
+        let gate = CallAuthorizer {
+            listener,
+            hostname: "node-1".into(),
+            removed_nodes,
+            operators,
+            clock: Clock::start(None),
+        };
         let mut guarded = GuardedService::new(through, gate);
         let mut request = Request::builder().uri(path);
         if let Some(stated) = stated {

@@ -57,6 +57,7 @@ impl DockerSocket for DockerSocketCalls {
         identity.insert(Caller::Operator(OperatorIdentity {
             operator: OperatorId(task.0),
             role,
+            kind: swarm_model::OperatorKind::Unscoped,
             cluster: caller.cluster,
         }));
         identity.insert(actor);

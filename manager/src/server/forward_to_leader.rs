@@ -257,8 +257,8 @@ fn add_caller_header(request: &mut Request<Body>) {
             let actor = request.extensions().get::<Actor>().map_or("root", |actor| actor.name.as_str());
             format!("root {}", actor.strip_prefix("root@").unwrap_or(actor))
         }
-        Some(Caller::Operator(OperatorIdentity { operator, role, .. })) => {
-            format!("operator {operator} {role}")
+        Some(Caller::Operator(identity)) => {
+            format!("operator {} {}", identity.operator, identity.access_text())
         }
         Some(Caller::Node(NodeIdentity { node, role: NodeRole::Manager, .. })) => format!("manager {node}"),
         Some(Caller::Node(NodeIdentity { node, role: NodeRole::Worker, .. })) => format!("worker {node}"),
@@ -299,9 +299,9 @@ fn parse_caller(header: &str, sender: NodeIdentity) -> Option<(Caller, Option<Ac
         None if header == "anyone" => Caller::Anonymous,
         Some(("root", hostname)) => return Some((Caller::Root, Some(root_actor(hostname)))),
         Some(("operator", operator)) => {
-            let (id, role) = operator.split_once(' ')?;
-            let (operator, role) = (id.parse().ok()?, role.parse().ok()?);
-            Caller::Operator(OperatorIdentity { operator, role, cluster: sender.cluster })
+            let (id, access) = operator.split_once(' ')?;
+            let (operator, (kind, role)) = (id.parse().ok()?, OperatorIdentity::parse_access(access)?);
+            Caller::Operator(OperatorIdentity { operator, role, kind, cluster: sender.cluster })
         }
         Some(("manager", id)) => node(NodeRole::Manager, id)?,
         Some(("worker", id)) => node(NodeRole::Worker, id)?,
@@ -368,6 +368,7 @@ mod tests {
         let identity = OperatorIdentity {
             operator: swarm_model::OperatorId::from_u128(5),
             role: OperatorRole::Deployer,
+            kind: swarm_model::OperatorKind::Scoped,
             cluster: ClusterId::from_u128(2),
         };
         let operator = Caller::Operator(identity);

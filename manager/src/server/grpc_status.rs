@@ -109,6 +109,7 @@ impl From<AdmissionError> for Status {
             AdmissionError::DemotionPending => Code::FailedPrecondition,
             AdmissionError::InvalidToken(_)
             | AdmissionError::InvalidOperatorToken(_)
+            | AdmissionError::InvalidAccessToken(_)
             | AdmissionError::InvalidField { .. }
             | AdmissionError::SigningRequest(_) => Code::InvalidArgument,
             AdmissionError::Authority(_) | AdmissionError::CorruptStoredToken => Code::Internal,

@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 
 use prost::Message;
 use swarm_manager_core::unsupported_feature;
-use swarm_model::{STATE_FORMAT, ServiceSpec};
+use swarm_model::{STATE_FORMAT, Scope, ServiceSpec};
 use swarm_proto::v1;
 use tonic::Status;
 
@@ -35,13 +35,20 @@ impl OlderLeaderCheck {
             (path == "/swarm.v1.Networks/Create").then(|| v1::CreateNetworkRequest::decode(message));
         let network = network.and_then(Result::ok).unwrap_or_default();
         let uses_ipv6 = network.ipv6 || !network.ipv6_subnet.is_empty();
+        let has_scope = path == "/swarm.v1.Operators/Invite"
+            && v1::InviteOperatorRequest::decode(message).is_ok_and(|request| request.scope.is_some());
         // An invalid spec is left for the leader to reject.
         let spec = spec.and_then(|spec| ServiceSpec::try_from(spec).ok());
-        if spec.is_none() && !uses_ipv6 && !network.encrypted {
+        if spec.is_none() && !uses_ipv6 && !network.encrypted && !has_scope {
             return Ok(());
         }
-        let Ok(state) = engine.local_state().await else { return Ok(()) };
-        let Some(cluster) = state.capture.cluster() else { return Ok(()) };
+        let state = engine.local_state().await.ok();
+        let cluster = state.as_ref().and_then(|state| state.capture.cluster());
+        // An older leader would create an account without limits, so an unknown format is rejected too.
+        if has_scope && cluster.is_none_or(|cluster| cluster.format < Scope::FORMAT) {
+            return Err(upgrade_required("--stack"));
+        }
+        let Some(cluster) = cluster else { return Ok(()) };
         if cluster.format >= STATE_FORMAT {
             let _ = self.upgrade_finished.set(());
         }

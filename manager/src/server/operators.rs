@@ -1,31 +1,32 @@
-//! The `Operators` gRPC service, which invites, lists and removes operators.
+//! The `Operators` gRPC service, which creates, lists, limits and removes the accounts of operators and tokens.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use swarm_manager_core::api::{GetOperator, GetSecrets, ListOperators, ListVolumes, RemoveOperator};
-use swarm_model::{OperatorAccount, OperatorRole, Principal};
+use swarm_manager_core::api::{
+    EventQuery, GetOperator, GetSecrets, ListOperators, ListServices, ListVolumes, QueryStart,
+    RemoveOperator, SetOperatorScope,
+};
+use swarm_model::{EventPayload, ObjectKind, OperatorAccount, OperatorRole, Principal, Stack, Timestamp};
 use swarm_proto::convert::WireField;
 use swarm_proto::v1;
 use swarm_proto::v1::operators_server::Operators;
+use swarm_proto::v1::remove_operator_response::BackupSchedule;
 use tonic::{Request, Response, Status};
 
 use super::Reply;
-use super::callers::split_principal;
+use super::callers::{principal, split_principal};
 use crate::operations::Operations;
 
 impl Operators for Operations {
     async fn invite(&self, request: Request<v1::InviteOperatorRequest>) -> Reply<v1::InviteOperatorResponse> {
         let (by, request) = split_principal(request)?;
-        let role = OperatorRole::from_wire(request.role, "role").map_err(|_| {
-            Status::invalid_argument(
-                "the request has no role for the operator: must be admin, deployer or read-only",
-            )
-        })?;
+        let (role, scope) = (parse_role(request.role)?, request.scope.map(Into::into));
         let life = match request.token_life_ms {
             0 => OperatorAccount::TOKEN_LIFE,
             life => Duration::from_millis(life),
         };
-        let (token, account) = self.authority.invite_operator(by, request.name, role, life).await?;
+        let (token, account) = self.authority.invite_operator(by, request.name, role, scope, life).await?;
         Ok(Response::new(v1::InviteOperatorResponse {
             token: token.reveal(),
             managers: self.authority.manager_addresses(),
@@ -33,45 +34,100 @@ impl Operators for Operations {
         }))
     }
 
-    async fn list(&self, _: Request<v1::ListOperatorsRequest>) -> Reply<v1::ListOperatorsResponse> {
-        let operators = self
-            .query(&Principal::Manager, ListOperators)
-            .await?
-            .iter()
-            .map(|account| wire_operator(account))
-            .collect();
+    async fn create_token(&self, request: Request<v1::CreateTokenRequest>) -> Reply<v1::CreateTokenResponse> {
+        let (by, request) = split_principal(request)?;
+        let (role, scope) = (parse_role(request.role)?, request.scope.map(Into::into));
+        let life = Duration::from_millis(request.life_ms);
+        let (token, account) = self.authority.create_token(by, request.name, role, scope, life).await?;
+        Ok(Response::new(v1::CreateTokenResponse {
+            token: token.reveal(),
+            managers: self.authority.manager_addresses(),
+            operator: Some(wire_operator(&account)),
+            root_digest: token.root.to_string(),
+        }))
+    }
+
+    async fn set_scope(&self, request: Request<v1::SetOperatorScopeRequest>) -> Reply<v1::Operator> {
+        let (by, v1::SetOperatorScopeRequest { operator, scope }) = split_principal(request)?;
+        let scope = scope.unwrap_or_default().into();
+        let account = self.command(by, SetOperatorScope { operator, scope }).await?;
+        Ok(Response::new(wire_operator(&account)))
+    }
+
+    async fn list(&self, request: Request<v1::ListOperatorsRequest>) -> Reply<v1::ListOperatorsResponse> {
+        let accounts = self.query(&principal(&request)?, ListOperators).await?;
+        let operators = accounts.iter().map(|account| wire_operator(account)).collect();
         Ok(Response::new(v1::ListOperatorsResponse { operators }))
     }
 
     async fn remove(&self, request: Request<v1::RemoveOperatorRequest>) -> Reply<v1::RemoveOperatorResponse> {
         let (by, request) = split_principal(request)?;
         // The queries come first, because operators who remove themselves lose their connection.
-        let operator = self.query(&Principal::Manager, GetOperator(request.operator)).await?;
-        let (accounts, volumes) = (
-            self.query(&Principal::Manager, ListOperators).await?,
-            self.query(&Principal::Manager, ListVolumes).await?,
-        );
-        let cluster = self.query(&Principal::Manager, GetSecrets).await?;
+        let operator = self.query(&by, GetOperator(request.operator)).await?;
+        let mut response = v1::RemoveOperatorResponse {
+            backup_schedules: self.backup_schedules_of(&operator.name).await?,
+            scheduled_jobs: self.scheduled_jobs_of(&operator.name).await?,
+            ..Default::default()
+        };
+        for account in self.query(&by, ListOperators).await?.iter().filter(|it| it.is_created_by(&operator)) {
+            let names = match (account.token.is_some(), account.is_revoked_with(&operator)) {
+                (false, true) => &mut response.revoked_tokens,
+                (false, false) => &mut response.invited_operators,
+                (true, true) => &mut response.revoked_reusable_tokens,
+                (true, false) => &mut response.kept_rules,
+            };
+            names.push(account.name.clone());
+        }
         self.command(by, RemoveOperator(operator.id.to_string())).await?;
-        let invited = accounts.iter().filter(|it| it.created_by == operator.name && it.id != operator.id);
-        let (tokens, registered): (Vec<_>, Vec<_>) = invited.partition(|it| it.is_unused_token_of(&operator));
+        Ok(Response::new(response))
+    }
+}
+
+impl Operations {
+    async fn backup_schedules_of(&self, operator: &str) -> Result<Vec<BackupSchedule>, Status> {
+        let volumes = self.query(&Principal::Manager, ListVolumes).await?;
+        let cluster = self.query(&Principal::Manager, GetSecrets).await?;
         let schedules = volumes.iter().map(|view| (view.volume.name.as_str(), view.volume.backups.as_ref()));
         let schedules =
             schedules.chain([("", cluster.backups.as_deref())]).filter_map(|(volume, schedule)| {
                 let schedule = schedule?;
-                (schedule.by.as_ref()?.name == operator.name).then(|| {
-                    v1::remove_operator_response::BackupSchedule {
-                        volume: volume.to_owned(),
-                        location: schedule.location.to_string(),
-                    }
+                (schedule.by.as_ref()?.name == operator).then(|| BackupSchedule {
+                    volume: volume.to_owned(),
+                    location: schedule.location.to_string(),
                 })
             });
-        Ok(Response::new(v1::RemoveOperatorResponse {
-            revoked_tokens: tokens.iter().map(|it| it.name.clone()).collect(),
-            invited_operators: registered.iter().map(|it| it.name.clone()).collect(),
-            backup_schedules: schedules.collect(),
-        }))
+        Ok(schedules.collect())
     }
+
+    /// Returns the scheduled jobs that the operator changed, alone or with their stack. Only the audit log has that.
+    async fn scheduled_jobs_of(&self, operator: &str) -> Result<Vec<String>, Status> {
+        let kinds = vec![ObjectKind::Service, ObjectKind::Stack];
+        let query = EventQuery { start: QueryStart::Everything, kinds, limit: EventQuery::MAX_EVENTS };
+        let events = self.query(&Principal::Manager, query).await?;
+        let changes = events.iter().filter_map(|view| match &view.event.payload {
+            EventPayload::Change(change) => {
+                (change.by.as_ref()?.name == operator).then_some((change.kind, &change.name))
+            }
+            EventPayload::Task(_) | EventPayload::Node(_) => None,
+        });
+        let changed: BTreeSet<_> = changes.collect();
+        let services = self.query(&Principal::Manager, ListServices).await?;
+        let jobs = services.iter().map(|view| &view.service.spec).filter(|spec| {
+            let stack = spec.labels.get(Stack::LABEL);
+            spec.schedule.is_some()
+                && (changed.contains(&(ObjectKind::Service, &spec.name))
+                    || stack.is_some_and(|stack| changed.contains(&(ObjectKind::Stack, stack))))
+        });
+        Ok(jobs.map(|spec| spec.name.clone()).collect())
+    }
+}
+
+fn parse_role(role: i32) -> Result<OperatorRole, Status> {
+    OperatorRole::from_wire(role, "role").map_err(|_| {
+        Status::invalid_argument(
+            "the request has no role for the operator: must be admin, deployer or read-only",
+        )
+    })
 }
 
 fn wire_operator(account: &OperatorAccount) -> v1::Operator {
@@ -85,5 +141,10 @@ fn wire_operator(account: &OperatorAccount) -> v1::Operator {
         token_until: account.invitation.as_ref().map_or(0, |invitation| invitation.expires_at.as_micros()),
         enrolled_at: registration.map_or(0, |registration| registration.at.as_micros()),
         valid_until: registration.map_or(0, |registration| registration.valid_until.as_micros()),
+        scope: account.scope.as_ref().map(Into::into),
+        token: account.token.as_ref().map(|token| v1::operator::Token {
+            expires_at: token.expires_at.map_or(0, Timestamp::as_micros),
+            last_used_at: token.last_used_at.map_or(0, Timestamp::as_micros),
+        }),
     }
 }

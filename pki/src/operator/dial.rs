@@ -3,6 +3,8 @@
 
 use std::fmt;
 use std::io;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -10,6 +12,7 @@ use arc_swap::ArcSwap;
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
+use swarm_model::OperatorRole;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -25,11 +28,17 @@ const PER_ADDRESS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The most manager addresses kept: enough for every manager by name and by IP, plus some outdated addresses.
 const MAX_ADDRESSES: usize = 20;
 
+/// Gets new credentials from the managers at the given addresses, or `None` if that fails.
+type Refresh =
+    dyn Fn(Vec<String>) -> Pin<Box<dyn Future<Output = Option<OperatorCredentials>> + Send>> + Send + Sync;
+
 /// Dials the managers of one cluster as an operator. Clones share the list of addresses.
 #[derive(Clone)]
 pub struct OperatorDialler {
     config: Arc<ArcSwap<ClientConfig>>,
     managers: Arc<Mutex<Vec<String>>>,
+    role: OperatorRole,
+    refresh: Option<Arc<Refresh>>,
 }
 
 /// The error when no manager is reachable. Holds each address that was tried, with the cause.
@@ -48,7 +57,23 @@ impl OperatorDialler {
     /// `managers` holds `host:port` addresses in the order in which they are tried.
     pub fn new(credentials: &OperatorCredentials, managers: Vec<String>) -> Result<Self, TlsError> {
         let config = Arc::new(ArcSwap::new(operator_tls_config(credentials)?));
-        Ok(Self { config, managers: Arc::new(Mutex::new(managers)) })
+        let role = credentials.identity().role;
+        Ok(Self { config, managers: Arc::new(Mutex::new(managers)), role, refresh: None })
+    }
+
+    /// Calls `refresh` before each reconnection, because a short-lived certificate may have expired by then. If it
+    /// returns `None`, the previous credentials are used.
+    #[must_use]
+    pub fn with_refresh<F: Future<Output = Option<OperatorCredentials>> + Send + 'static>(
+        self,
+        refresh: impl Fn(Vec<String>) -> F + Send + Sync + 'static,
+    ) -> Self {
+        let refresh: Arc<Refresh> = Arc::new(move |managers| Box::pin(refresh(managers)));
+        Self { refresh: Some(refresh), ..self }
+    }
+
+    pub fn role(&self) -> OperatorRole {
+        self.role
     }
 
     /// Returns the managers' addresses, starting with the last one that worked.
@@ -69,10 +94,15 @@ impl OperatorDialler {
     }
 
     pub async fn connect(&self) -> Result<Channel, Unreachable> {
-        let dialler = self.clone();
+        let (dialler, has_dialled) = (self.clone(), AtomicBool::new(false));
         let connector = tower::service_fn(move |_: Uri| {
-            let dialler = dialler.clone();
-            async move { dialler.dial().await.map(TokioIo::new) }
+            let (dialler, is_reconnection) = (dialler.clone(), has_dialled.swap(true, Ordering::Relaxed));
+            async move {
+                if is_reconnection {
+                    dialler.refresh_credentials().await;
+                }
+                dialler.dial().await.map(TokioIo::new)
+            }
         });
         let endpoint = endpoint(Uri::from_static("http://managers"));
         endpoint.connect_with_connector(connector).await.map_err(|error| {
@@ -85,6 +115,15 @@ impl OperatorDialler {
                 }
             }
         })
+    }
+
+    async fn refresh_credentials(&self) {
+        if let Some(refresh) = &self.refresh
+            && let Some(credentials) = refresh(self.managers()).await
+            && let Ok(config) = operator_tls_config(&credentials)
+        {
+            self.config.store(config);
+        }
     }
 
     async fn dial(&self) -> Result<TlsStream<TcpStream>, Unreachable> {

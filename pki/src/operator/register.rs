@@ -20,7 +20,7 @@ use crate::tls::anonymous_client_config;
 use crate::token::RootDigest;
 
 /// The timeout for one call to a manager. Issuing a certificate waits for one Raft write.
-const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The reason why an operator got no certificate. A failed request stores nothing.
 #[derive(Debug, thiserror::Error)]
@@ -53,14 +53,22 @@ pub async fn register_operator(
     token: &OperatorToken,
     managers: &[String],
 ) -> Result<(Registration, String), RegisterError> {
+    // Reuse one key for all attempts: if a response was lost, the single-use token is already bound to that key.
+    let key = &NodeKey::generate().map_err(RegisterError::Key)?;
+    try_managers(managers, |address| async move { register_at(&address, token, key).await }).await
+}
+
+/// Runs `attempt` with each address until a manager responds.
+pub(super) async fn try_managers<F: Future<Output = Result<Registration, RegisterAttemptError>>>(
+    managers: &[String],
+    attempt: impl Fn(String) -> F,
+) -> Result<(Registration, String), RegisterError> {
     if managers.is_empty() {
         return Err(JoinError::NoManagers.into());
     }
-    // Reuse one key for all attempts: if a response was lost, the single-use token is already bound to that key.
-    let key = NodeKey::generate().map_err(RegisterError::Key)?;
     let mut failures = Vec::new();
     for address in expand_addresses(managers).map_err(JoinError::InvalidAddress)? {
-        match register_at(&address, token, &key).await {
+        match attempt(address.clone()).await {
             Err(RegisterAttemptError::Unreachable(cause)) => failures.push((address, cause)),
             Err(RegisterAttemptError::Fatal(error)) => return Err(error),
             Ok(registration) => return Ok((registration, address)),
@@ -69,7 +77,7 @@ pub async fn register_operator(
     Err(JoinError::Unreachable(failures).into())
 }
 
-enum RegisterAttemptError {
+pub(super) enum RegisterAttemptError {
     /// The manager could not be reached, for the given reason, so the next manager should be tried.
     Unreachable(String),
     Fatal(RegisterError),
@@ -90,7 +98,7 @@ async fn register_at(
     key: &NodeKey,
 ) -> Result<Registration, RegisterAttemptError> {
     let invalid_response = |source| RegisterAttemptError::Fatal(RegisterError::InvalidResponse(source));
-    let root_pem = fetch_root(address).await?;
+    let root_pem = fetch_root(address).await?.root_certificate;
     let root = CertificateDer::from_pem_slice(root_pem.as_bytes())
         .map_err(|error| invalid_response(IssueResponseError::Root(error)))?;
     if RootDigest::from_der(&root) != token.root {
@@ -126,7 +134,7 @@ pub async fn renew_operator(
     Ok(registration)
 }
 
-fn build_registration(
+pub(super) fn build_registration(
     key: &NodeKey,
     issued: v1::IssueOperatorCertificateResponse,
     known_roots: &str,

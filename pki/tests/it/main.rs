@@ -117,6 +117,13 @@ impl CertificateAuthority for FakeCa {
         Ok(Response::new(v1::IssueNodeCertificateResponse { raft_id: 9, ..issued }))
     }
 
+    async fn exchange_token(
+        &self,
+        _: Request<v1::ExchangeTokenRequest>,
+    ) -> Result<Response<v1::IssueOperatorCertificateResponse>, Status> {
+        Err(Status::unimplemented("not asked for here"))
+    }
+
     async fn issue_operator_certificate(
         &self,
         _: Request<v1::IssueOperatorCertificateRequest>,

@@ -34,6 +34,10 @@ pub struct Cluster {
     /// The rotation in progress, while the root CA is being replaced.
     #[serde(default)]
     pub rotation: Option<Box<RootRotation>>,
+    /// The replaced roots, oldest first, each as PEM and followed by its cross-signed successor. They let a reusable
+    /// token that pins a former root verify the current one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former_roots: Vec<String>,
     #[serde(default)]
     pub autolock: Autolock,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -278,6 +282,9 @@ impl std::fmt::Debug for JoinSecrets {
 
 impl Cluster {
     pub const MIN_CERTIFICATE_LIFE: Duration = Duration::from_secs(60 * 60);
+    pub const MAX_FORMER_ROOTS: usize = 8;
+    /// The first state format that stores [`Self::former_roots`].
+    pub const FORMER_ROOTS_FORMAT: u32 = 14;
 
     /// Returns the root certificates that nodes must trust, as PEM. The last root issues new certificates.
     pub fn trusted_roots(&self) -> String {

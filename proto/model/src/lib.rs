@@ -120,8 +120,8 @@ pub use node::{
 };
 pub use node_health::{FaultScope, HealthReport, NodeCheck, NodeFault};
 pub use operator::{
-    Actor, Invitation, OperatorAccount, OperatorRegistration, OperatorRole, ParseRoleError, Principal,
-    RemovedOperator,
+    Actor, Invitation, OperatorAccount, OperatorKind, OperatorRegistration, OperatorRole, ParseRoleError,
+    Principal, RemovedOperator, ReusableToken, TokenProof,
 };
 pub use option_syntax::{DeviceCgroupRule, parse_exposed_ports, parse_mac_address};
 pub use placement::{Constraint, ConstraintError, ConstraintKey, ConstraintOperator, Placement, SpreadBy};

@@ -42,6 +42,48 @@ pub struct OperatorAccount {
     /// `None` gives the role in the whole cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scope: Option<Scope>,
+    /// Set for the account of a reusable token, which has no invitation or registration.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token: Option<Box<ReusableToken>>,
+}
+
+/// A credential that any number of jobs exchange for short-lived certificates.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReusableToken {
+    pub proof: TokenProof,
+    /// `None` never expires. A secret always has an expiry time.
+    pub expires_at: Option<Timestamp>,
+    /// The time of the last exchange, which is up to [`Self::LAST_USE_PRECISION`] out of date.
+    pub last_used_at: Option<Timestamp>,
+}
+
+/// How a caller proves that they may use a token's account.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TokenProof {
+    /// The SHA-256 of the token's secret.
+    Secret([u8; 32]),
+}
+
+/// The kind of account, which its certificates record. Only an unscoped operator's certificate is valid on a manager
+/// that does not have the account.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OperatorKind {
+    Unscoped,
+    Scoped,
+    /// A reusable token, with or without a scope.
+    Token,
+}
+
+impl ReusableToken {
+    pub const MAX_LIFE: Duration = Duration::from_secs(3_650 * 24 * 60 * 60);
+    pub const CERTIFICATE_LIFE: Duration = Duration::from_secs(60 * 60);
+    /// A token's use is written to the Raft log at most once in this period.
+    pub const LAST_USE_PRECISION: Duration = Duration::from_secs(10 * 60);
+
+    /// Whether the token is a secret, which its creator has seen.
+    pub fn is_secret(&self) -> bool {
+        matches!(self.proof, TokenProof::Secret(_))
+    }
 }
 
 /// A single-use token with which an operator registers.
@@ -149,17 +191,46 @@ impl OperatorAccount {
     pub const TOKEN_LIFE: Duration = Duration::from_secs(15 * 60);
     pub const MAX_TOKEN_LIFE: Duration = Duration::from_secs(24 * 60 * 60);
 
-    /// Whether the account's invitation token and certificates have all expired at `now`.
+    pub fn kind(&self) -> OperatorKind {
+        match (&self.token, &self.scope) {
+            (Some(_), _) => OperatorKind::Token,
+            (None, Some(_)) => OperatorKind::Scoped,
+            (None, None) => OperatorKind::Unscoped,
+        }
+    }
+
+    /// The expiry time of a certificate that is issued at `now`. A token's certificate never outlives the token.
+    pub fn certificate_expiry(&self, now: Timestamp) -> Timestamp {
+        let Some(token) = &self.token else {
+            return self.registration.as_ref().map_or(Timestamp::ZERO, |it| it.valid_until);
+        };
+        let until = now + ReusableToken::CERTIFICATE_LIFE;
+        token.expires_at.map_or(until, |expiry| expiry.min(until))
+    }
+
+    /// Whether the account keeps its name from a new account. An unused invitation or an expired account is replaced.
+    pub fn holds_name(&self, now: Timestamp) -> bool {
+        (self.registration.is_some() || self.token.is_some()) && !self.is_expired(now)
+    }
+
+    /// Whether the account's tokens and certificates have all expired at `now`.
     pub fn is_expired(&self, now: Timestamp) -> bool {
         let invited = self.invitation.as_ref().is_some_and(|invitation| invitation.expires_at > now);
         let registered =
             self.registration.as_ref().is_some_and(|registration| registration.valid_until > now);
-        !invited && !registered
+        let has_token = self.token.as_ref().is_some_and(|it| it.expires_at.is_none_or(|at| at > now));
+        !invited && !registered && !has_token
     }
 
-    /// Whether the account is an invitation that `inviter` created and that nobody has used.
-    pub fn is_unused_token_of(&self, inviter: &Self) -> bool {
-        self.registration.is_none() && self.created_by == inviter.name && self.id != inviter.id
+    pub fn is_created_by(&self, creator: &Self) -> bool {
+        self.created_by == creator.name && self.id != creator.id
+    }
+
+    /// Whether `creator` has seen a secret that still opens this account: an unused invitation or a reusable token.
+    pub fn is_revoked_with(&self, creator: &Self) -> bool {
+        self.is_created_by(creator)
+            && self.registration.is_none()
+            && self.token.as_deref().is_none_or(ReusableToken::is_secret)
     }
 
     /// Allows only letters, digits and `-_.`, so that a name needs no escaping in certificates, tables or commands.

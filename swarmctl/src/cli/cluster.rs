@@ -7,7 +7,8 @@ use clap::{Args, Subcommand, ValueEnum};
 use swarm_model::AlertFormat;
 
 use super::{
-    AcmeArgs, Availability, CreateClusterArgs, FormatArgs, ListArgs, MaintainArgs, Role, UpgradeClusterArgs,
+    AcmeArgs, Availability, CreateClusterArgs, FormatArgs, ListArgs, MaintainArgs, OperatorTokenArgs, Role,
+    SetScopeArgs, UpgradeClusterArgs,
 };
 use crate::output::Format;
 use crate::parse;
@@ -30,7 +31,9 @@ pub enum OperatorCommand {
     /// List operators
     #[command(visible_alias = "list")]
     Ls(ListArgs),
-    /// Revoke the access of operators, and the unused tokens that they created, immediately
+    /// Replace the scope of a scoped operator
+    Update(SetScopeArgs),
+    /// Revoke the access of operators, and the unused and reusable tokens that they created, immediately
     #[command(visible_alias = "remove")]
     Rm {
         #[arg(required = true, value_name = "NAME")]
@@ -321,20 +324,7 @@ pub enum ClusterCommand {
         force: bool,
     },
     /// Create a token with which an operator can manage the cluster from another machine
-    OperatorToken {
-        /// Role of the operator
-        #[arg(long, value_enum, default_value = "admin")]
-        role: OperatorRole,
-        /// Name of the operator [default: a generated name]
-        #[arg(long)]
-        name: Option<String>,
-        /// Validity period of the single-use token, at most 24h
-        #[arg(long, value_parser = parse::duration, value_name = "DURATION", default_value = "15m")]
-        ttl: Duration,
-        /// Print only the token
-        #[arg(short, long)]
-        quiet: bool,
-    },
+    OperatorToken(OperatorTokenArgs),
     /// Manage operators, the users of the cluster
     #[command(subcommand)]
     Operator(OperatorCommand),

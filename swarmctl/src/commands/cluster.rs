@@ -71,9 +71,7 @@ pub async fn run(client: &Client, command: ClusterCommand) -> Result<()> {
         }
         ClusterCommand::JoinToken { role, quiet, rotate } => join_token(client, role, quiet, rotate).await?,
         ClusterCommand::Leave { force } => leave(client, force).await?,
-        ClusterCommand::OperatorToken { role, name, ttl, quiet } => {
-            super::operator::create_token(client, role, name, ttl, quiet).await?;
-        }
+        ClusterCommand::OperatorToken(args) => super::operator::create_token(client, args).await?,
         ClusterCommand::Operator(command) => super::operator::run(client, command).await?,
         ClusterCommand::Info(args) => info(client, &args.format).await?,
         ClusterCommand::Renew => renew(client).await?,

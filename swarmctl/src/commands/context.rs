@@ -5,15 +5,14 @@ use std::time::SystemTime;
 use serde_json::Value;
 use swarm_model::MANAGER_PORT;
 use swarm_pki::{
-    JoinError, OperatorCredentials, OperatorToken, RegisterError, Unreachable, manager_addresses, port_of,
-    register_operator, with_port,
+    OperatorCredentials, OperatorToken, manager_addresses, port_of, register_operator, with_port,
 };
 use swarm_proto::v1;
 
 use crate::cli::ContextCommand;
 use crate::client::Client;
 use crate::context::{ContextEntry, ContextStore, LOCAL_CONTEXT, Target, check_name};
-use crate::failure::{Failure, FailureCode, Result};
+use crate::failure::{Failure, Result};
 use crate::output::{Format, Row, print, rfc3339};
 use crate::ssh::Destination;
 
@@ -82,7 +81,7 @@ async fn create(files: &ContextStore, name: &str, managers: &[String], token: &s
     let token: OperatorToken =
         token.parse().map_err(|error| Failure::usage("invalid operator token").cause(format!("{error}")))?;
     let (registration, responding_manager) =
-        register_operator(&token, managers).await.map_err(|error| registration_failure(&error))?;
+        register_operator(&token, managers).await.map_err(|error| Failure::from(&error))?;
     let credentials = registration.credentials;
     // The addresses that the user gave come first, because they are reachable from here. The cluster may report more.
     let port = port_of(&responding_manager).unwrap_or(MANAGER_PORT);
@@ -144,31 +143,6 @@ fn update(files: &ContextStore, name: &str, specified: &[String]) -> Result<()> 
     let port = managers.first().and_then(|first| port_of(first)).unwrap_or(MANAGER_PORT);
     let managers: Vec<String> = specified.iter().map(|address| with_port(address, port)).collect();
     files.save_managers(name, &managers)
-}
-
-fn registration_failure(error: &RegisterError) -> Failure {
-    const NEW_TOKEN_HINT: &str = "ask an admin for a new token: swarmctl cluster operator-token";
-    match error {
-        RegisterError::Manager(JoinError::Unreachable(tried)) => {
-            Failure::unreachable(&Unreachable(tried.clone()))
-        }
-        RegisterError::Manager(JoinError::Rejected { message, code, .. }) => match code {
-            tonic::Code::PermissionDenied | tonic::Code::Unauthenticated => {
-                Failure::new(FailureCode::NotAllowed, message.clone())
-            }
-            _ => Failure::failed(message.clone()),
-        },
-        RegisterError::WrongRoot { .. } => {
-            Failure::new(FailureCode::NotAllowed, "the manager's CA certificate does not match the token")
-                .cause(error.to_string())
-                .hint(NEW_TOKEN_HINT)
-        }
-        other => {
-            let reason = std::error::Error::source(other).map_or_else(String::new, ToString::to_string);
-            let failure = Failure::failed(other.to_string());
-            if reason.is_empty() { failure } else { failure.cause(reason) }
-        }
-    }
 }
 
 fn format_expiry(credentials: &OperatorCredentials) -> String {

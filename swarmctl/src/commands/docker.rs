@@ -16,6 +16,7 @@ use crate::cli::DockerArgs;
 use crate::client::Client;
 use crate::context::SelectedCluster;
 use crate::failure::{Failure, Result};
+use crate::token_login::SECRET_ENV_VARS;
 
 const CONTEXT_COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// Marks the Docker contexts that this command may replace.
@@ -140,7 +141,8 @@ async fn run_docker_context(arguments: &[&str]) -> Result<String> {
 
 fn docker_command() -> Command {
     let mut command = Command::new("docker");
-    for variable in ["DOCKER_HOST", "DOCKER_CONTEXT", "DOCKER_TLS", "DOCKER_TLS_VERIFY"] {
+    let connection = ["DOCKER_HOST", "DOCKER_CONTEXT", "DOCKER_TLS", "DOCKER_TLS_VERIFY"];
+    for variable in connection.iter().chain(SECRET_ENV_VARS) {
         command.env_remove(variable);
     }
     command

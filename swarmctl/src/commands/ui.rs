@@ -47,6 +47,9 @@ fn open_browser(address: &str) -> bool {
         is_mac || ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some());
     let mut browser = tokio::process::Command::new(if is_mac { "open" } else { "xdg-open" });
     browser.arg(address).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    for variable in crate::token_login::SECRET_ENV_VARS {
+        browser.env_remove(variable);
+    }
     has_desktop && browser.spawn().is_ok()
 }
 
@@ -97,6 +100,7 @@ fn needs_terminal(command: &Command) -> bool {
         | Command::Up(_)
         | Command::Down(_)
         | Command::Cluster(_)
+        | Command::Token(_)
         | Command::Context(_)
         | Command::Node(_)
         | Command::Task(_)

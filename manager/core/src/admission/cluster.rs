@@ -84,6 +84,7 @@ impl Command for Box<CreateCluster> {
             heartbeat_ms: create.heartbeat_ms.max(1),
             certificate_life: MAX_CERTIFICATE_LIFE,
             rotation: None,
+            former_roots: Vec::new(),
             autolock: Autolock::default(),
             node_loss: NodeLossTimeouts::default(),
             bind_paths: Vec::new(),

@@ -1,15 +1,21 @@
-//! Commands that invite, register, renew and remove operators.
+//! Commands that invite, register, renew, limit and remove operators.
+
+#[cfg(test)]
+mod tests;
+mod token;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_model::{
-    Actor, Invitation, OperatorAccount, OperatorId, OperatorRegistration, OperatorRole, Timestamp,
+    Actor, Invitation, OperatorAccount, OperatorId, OperatorKind, OperatorRegistration, OperatorRole, Scope,
+    Timestamp,
 };
 
 use super::{Admission, AdmissionDecision, AdmittedCommand, Claims, Command, CommandSubject};
 use crate::store::Action;
 use crate::views::{ApiError, ResourceKind, lookup};
+pub use token::{CreateToken, UseToken};
 
 /// The account limit, counting removed accounts with unexpired certificates. They use up to 2 MiB per manager.
 const MAX_OPERATORS: usize = 4_096;
@@ -20,6 +26,7 @@ pub struct InviteOperator {
     /// If empty, a name is generated.
     pub name: String,
     pub role: OperatorRole,
+    pub scope: Option<Scope>,
     /// SHA-256 of the token's secret.
     pub secret_hash: [u8; 32],
     pub token_lifetime: Duration,
@@ -29,56 +36,55 @@ impl Command for InviteOperator {
     type Response = Arc<OperatorAccount>;
 
     fn admit(self, admission: &mut Admission<'_>) -> Result<AdmissionDecision, ApiError> {
-        admission.require_cluster()?;
-        let Self { mut name, role, secret_hash: secret, token_lifetime } = self;
-        let id = OperatorId((admission.random_id)());
-        if name.is_empty() {
-            name = format!("operator-{:.6}", id);
-        }
-        if !OperatorAccount::is_valid_name(&name) {
-            return Err(ApiError::FailedPrecondition(format!(
-                "invalid operator name {:?}: must be at most 63 letters, digits, '-', '_' or '.', \
-                 and start with a letter or digit",
-                name.chars().take(64).collect::<String>()
-            )));
-        }
+        let Self { name, role, scope, secret_hash: secret, token_lifetime } = self;
         if token_lifetime.is_zero() || token_lifetime > OperatorAccount::MAX_TOKEN_LIFE {
             return Err(ApiError::FailedPrecondition(format!(
                 "invalid token lifetime: must be greater than 0 and at most {} h",
                 OperatorAccount::MAX_TOKEN_LIFE.as_secs() / 3_600
             )));
         }
-        let operators = admission.store.operators();
-        let former = operators.by_name(&name);
-        if former.is_some_and(|former| former.registration.is_some() && !former.is_expired(admission.now)) {
-            return Err(ApiError::AlreadyExists {
-                object: format!("the name {name:?}"),
-                holder: "an operator with a valid certificate".to_owned(),
-                advice: "choose another name with --name, or remove that operator first (swarmctl \
-                     cluster operator rm)",
-            });
-        }
-        if former.is_none() && operators.count() >= MAX_OPERATORS {
+        let invitation = Some(Invitation { secret, expires_at: admission.now + token_lifetime });
+        Ok(propose_account(OperatorAccount { invitation, ..admission.new_account(name, role, scope)? }))
+    }
+}
+
+fn propose_account(account: OperatorAccount) -> AdmissionDecision {
+    let subject = CommandSubject::Operator(account.id);
+    AdmissionDecision::propose_one(Action::InviteOperator(Box::new(account)), subject)
+}
+
+/// Replaces the scope of a scoped operator or of a token, by name or ID.
+#[derive(Debug, Clone)]
+pub struct SetOperatorScope {
+    pub operator: String,
+    pub scope: Scope,
+}
+
+impl Command for SetOperatorScope {
+    type Response = Arc<OperatorAccount>;
+
+    fn admit(self, admission: &mut Admission<'_>) -> Result<AdmissionDecision, ApiError> {
+        let account = lookup::operator(admission.store, &self.operator)?;
+        check_scope(account.role, &self.scope)?;
+        if account.kind() == OperatorKind::Unscoped {
             return Err(ApiError::FailedPrecondition(format!(
-                "cannot add an operator: the limit of {MAX_OPERATORS} is reached (removed operators \
-                 count until their certificates expire)"
+                "cannot limit operator {0}: the certificates of {0} are valid for the whole cluster; run \
+                 `swarmctl cluster operator rm {0}`, then invite {0} again with --stack",
+                account.name
             )));
         }
-        let account = OperatorAccount {
-            id,
-            name,
-            role,
-            created_at: admission.now,
-            created_by: admission.actor_name(),
-            invitation: Some(Invitation { secret, expires_at: admission.now + token_lifetime }),
-            registration: None,
-            scope: None,
-        };
-        Ok(AdmissionDecision::propose_one(
-            Action::InviteOperator(Box::new(account)),
-            CommandSubject::Operator(id),
-        ))
+        let action = Action::SetOperatorScope { operator: account.id, scope: Box::new(self.scope) };
+        Ok(AdmissionDecision::propose_one(action, CommandSubject::Operator(account.id)))
     }
+}
+
+fn check_scope(role: OperatorRole, scope: &Scope) -> Result<(), ApiError> {
+    if role == OperatorRole::Admin {
+        return Err(ApiError::FailedPrecondition(
+            "an admin cannot be limited to stacks; use --role deployer or --role read-only".to_owned(),
+        ));
+    }
+    scope.validate().map_err(ApiError::Invalid)
 }
 
 /// Registers an invited operator after the API layer has checked the signing request. The fields are digests of the
@@ -128,7 +134,8 @@ impl Command for RenewOperator {
 
     fn admit(self, admission: &mut Admission<'_>) -> Result<AdmissionDecision, ApiError> {
         let Self(operator) = self;
-        if admission.store.operators().account(operator).is_none() {
+        // A token has no registration, so its certificate cannot become a long-lived one.
+        if admission.store.operators().account(operator).is_none_or(|it| it.registration.is_none()) {
             let (query, candidates) = (operator.to_string(), Vec::new());
             return Err(ApiError::NotFound { kind: ResourceKind::Operator, query, candidates });
         }
@@ -137,8 +144,8 @@ impl Command for RenewOperator {
     }
 }
 
-/// Removes an operator by name or ID. The operator's certificates are rejected from then on, and the unused
-/// tokens that the operator created are revoked.
+/// Removes an operator by name or ID. The operator's certificates are rejected from then on, and the unused and
+/// reusable tokens that the operator created are revoked.
 #[derive(Debug, Clone)]
 pub struct RemoveOperator(pub String);
 
@@ -149,7 +156,7 @@ impl Command for RemoveOperator {
     fn admit(self, admission: &mut Admission<'_>) -> Result<AdmissionDecision, ApiError> {
         admission.require_cluster()?;
         let operator = lookup::operator(admission.store, &self.0)?;
-        let tokens = admission.store.operators().accounts().filter(|it| it.is_unused_token_of(operator));
+        let tokens = admission.store.operators().accounts().filter(|it| it.is_revoked_with(operator));
         let removed = [operator].into_iter().chain(tokens);
         let actions =
             removed.map(|it| Action::RemoveOperator { operator: it.id, by: admission.actor_name() });
@@ -162,6 +169,61 @@ impl Command for RemoveOperator {
 }
 
 impl Admission<'_> {
+    /// Validates a new account, and returns it without a credential. An empty name is generated.
+    fn new_account(
+        &mut self,
+        mut name: String,
+        role: OperatorRole,
+        scope: Option<Scope>,
+    ) -> Result<OperatorAccount, ApiError> {
+        self.require_cluster()?;
+        let id = OperatorId((self.random_id)());
+        if name.is_empty() {
+            name = format!("operator-{:.6}", id);
+        }
+        if !OperatorAccount::is_valid_name(&name) {
+            return Err(ApiError::FailedPrecondition(format!(
+                "invalid operator name {:?}: must be at most 63 letters, digits, '-', '_' or '.', \
+                 and start with a letter or digit",
+                name.chars().take(64).collect::<String>()
+            )));
+        }
+        scope.iter().try_for_each(|scope| check_scope(role, scope))?;
+        let operators = self.store.operators();
+        let former = operators.by_name(&name);
+        if let Some(former) = former.filter(|former| former.holds_name(self.now)) {
+            let (holder, advice) = match former.token {
+                Some(_) => {
+                    ("a valid token", "choose another name, or remove that token first (swarmctl token rm)")
+                }
+                None => (
+                    "an operator with a valid certificate",
+                    "choose another name, or remove that operator first (swarmctl cluster operator rm)",
+                ),
+            };
+            let object = format!("the name {name:?}");
+            return Err(ApiError::AlreadyExists { object, holder: holder.to_owned(), advice });
+        }
+        if former.is_none() && operators.count() >= MAX_OPERATORS {
+            return Err(ApiError::FailedPrecondition(format!(
+                "cannot add an operator or token: the limit of {MAX_OPERATORS} is reached (removed \
+                 accounts count for 31 days)"
+            )));
+        }
+        let (created_at, created_by) = (self.now, self.actor_name());
+        Ok(OperatorAccount {
+            id,
+            name,
+            role,
+            created_at,
+            created_by,
+            invitation: None,
+            registration: None,
+            scope,
+            token: None,
+        })
+    }
+
     fn certificate_expiry(&self) -> Timestamp {
         self.now + OperatorAccount::CERTIFICATE_LIFE
     }

@@ -241,6 +241,14 @@ pub(crate) enum Action {
         operator: OperatorId,
         valid_until: Timestamp,
     },
+    SetOperatorScope {
+        operator: OperatorId,
+        scope: Box<swarm_model::Scope>,
+    },
+    /// Sets a reusable token's last use to the entry's time.
+    RecordTokenUse {
+        operator: OperatorId,
+    },
     RemoveOperator {
         operator: OperatorId,
         by: String,

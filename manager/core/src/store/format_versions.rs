@@ -156,6 +156,8 @@ enums! {
         RegisterOperator { operator, registration },
         RenewOperator { operator, valid_until },
         RemoveOperator { operator, by },
+        #[since(14, "scoped operators")] SetOperatorScope { operator, scope },
+        #[since(14, "reusable tokens")] RecordTokenUse { operator },
         PutImage(image),
         #[since(9, "build failure events")] RecordFailedBuild { names, reason },
         RemoveImage { name },
@@ -405,6 +407,7 @@ structs! {
     Cluster {
         id, version, created_at, updated_at, root_certificate, root_key, join, gateway_pool, heartbeat_ms,
         certificate_life, rotation, autolock,
+        #[since(14, "")] former_roots,
         #[since(1, "node heartbeat timeouts")] node_loss,
         #[since(1, "version numbers for the on-disk cluster state")] format,
         #[since(3, "paths that deployers may mount")] bind_paths,
@@ -445,7 +448,12 @@ structs! {
         #[since(5, "CDI devices on nodes")] devices
     }
     Actor { name, role }
-    OperatorAccount { id, name, role, created_at, created_by, invitation, registration, #[since(14, "scoped operators")] scope }
+    OperatorAccount {
+        id, name, role, created_at, created_by, invitation, registration,
+        #[since(14, "scoped operators")] scope,
+        #[since(14, "reusable tokens")] token
+    }
+    ReusableToken { proof, expires_at, last_used_at }
     Scope { stacks, hosts, images }
     RemovedOperator { name, at, by, until }
     Invitation { secret, expires_at }
@@ -497,6 +505,7 @@ enums! {
     DowntimeCause { ShutdownNotice(departure), Left, HostUnresponsive, AgentUnresponsive }
     ShutdownNotice { Restart, Shutdown, Leave }
     OperatorRole { ReadOnly, Deployer, Admin }
+    TokenProof { Secret(hash) }
     VolumeScope { Single, PerNode }
     VolumeAccessKind {
         Export, Import, #[since(5, "volume backup")] BackUp, #[since(5, "volume restore")] Restore

@@ -1,8 +1,8 @@
 //! Operator accounts, and records of removed operators. Every manager rejects a removed operator, whose record is kept
 //! while one of their certificates may be valid.
 //!
-//! A certificate from the cluster's CA is trusted unless its operator was removed, so a manager that has not applied a
-//! registration yet need not reject it.
+//! An unscoped operator's certificate is trusted unless the operator was removed, so a manager that has not applied a
+//! registration yet need not reject it. All other certificates are valid only together with their account.
 
 use std::sync::Arc;
 
@@ -15,6 +15,14 @@ use super::table::Table;
 pub struct Operators {
     pub(super) accounts: Table<Arc<OperatorAccount>>,
     pub(super) removed: Table<(OperatorId, Arc<RemovedOperator>)>,
+}
+
+impl FromIterator<OperatorAccount> for Operators {
+    fn from_iter<T: IntoIterator<Item = OperatorAccount>>(accounts: T) -> Self {
+        let mut operators = Self::default();
+        accounts.into_iter().for_each(|account| operators.put_account(account));
+        operators
+    }
 }
 
 impl Operators {

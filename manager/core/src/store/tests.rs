@@ -31,6 +31,7 @@ pub(crate) fn cluster() -> Cluster {
         heartbeat_ms: 1_000,
         certificate_life: swarm_model::MAX_CERTIFICATE_LIFE,
         rotation: None,
+        former_roots: Vec::new(),
         autolock: swarm_model::Autolock::default(),
         node_loss: swarm_model::NodeLossTimeouts::default(),
         bind_paths: Vec::new(),

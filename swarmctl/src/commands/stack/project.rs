@@ -33,9 +33,11 @@ pub fn open(args: &ProjectArgs) -> Result<Project> {
     let text = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
         Some((name.into_string().ok()?, value.into_string().ok()?))
     };
+    let is_visible =
+        |(name, _): &(String, String)| !crate::token_login::SECRET_ENV_VARS.contains(&name.as_str());
     let request = LoadOptions {
         directory: directory.to_owned(),
-        variables: std::env::vars_os().filter_map(text).collect(),
+        variables: std::env::vars_os().filter_map(text).filter(is_visible).collect(),
         files: args.file.clone(),
         project_directory: args.project_directory.clone(),
         project_name: args.project_name.clone(),

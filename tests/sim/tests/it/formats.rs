@@ -67,7 +67,13 @@ fn record_fixture() -> String {
     stack.networks.push(NetworkSpec { name: "shop_net".to_owned(), ..NetworkSpec::default() });
     world.command(deploy_request(&stack)).expect("it is done");
     let (name, role) = ("ann".to_owned(), OperatorRole::Deployer);
-    let invite = InviteOperator { name, role, secret_hash: [7; 32], token_lifetime: Duration::from_secs(60) };
+    let invite = InviteOperator {
+        name,
+        role,
+        scope: None,
+        secret_hash: [7; 32],
+        token_lifetime: Duration::from_secs(60),
+    };
     world.command(invite).expect("it is done");
     world.command(RegisterOperator { secret_hash: [7; 32], key_hash: [8; 32] }).expect("it is done");
     world.run_for(Duration::from_secs(2));

@@ -111,7 +111,13 @@ fn a_cluster_with_deployers_uses_only_allowed_paths() {
     let (mut world, home, _) = world();
     let (name, token_lifetime) = ("ci".to_owned(), Duration::from_secs(60));
     world
-        .command(InviteOperator { name, role: OperatorRole::Deployer, secret_hash: [1; 32], token_lifetime })
+        .command(InviteOperator {
+            name,
+            role: OperatorRole::Deployer,
+            scope: None,
+            secret_hash: [1; 32],
+            token_lifetime,
+        })
         .unwrap();
     allow_bind_path(&mut world, "/srv/a");
     let error = world.command(deploy_request(&shop(host_path(home, "/srv/ab/data")))).unwrap_err();

@@ -40,8 +40,25 @@ pub async fn check(engine: &Engine, format: u32) {
         if format >= 14 {
             check_route_rules(engine, prefix).await;
             check_docker_objects(engine, prefix).await;
+            check_token(engine, prefix).await;
         }
     }
+}
+
+async fn check_token(engine: &Engine, prefix: &str) {
+    let accounts = engine.query(ListOperators).await.unwrap();
+    let account = accounts.iter().find(|account| account.name == format!("{prefix}-token")).unwrap();
+    let scope = account.scope.as_ref().unwrap();
+    assert_eq!(scope.stacks, [format!("{prefix}-*")]);
+    assert_eq!(scope.hosts, [format!("*.{prefix}.test")]);
+    assert_eq!(scope.images, [format!("registry.invalid/{prefix}")]);
+    let token = account.token.as_ref().unwrap();
+    assert!(account.role == OperatorRole::ReadOnly && token.is_secret());
+    let days_after_creation = |at: Option<swarm_model::Timestamp>| {
+        (at.unwrap().since(account.created_at).as_secs() + 3600) / (24 * 3600)
+    };
+    assert_eq!([token.last_used_at, token.expires_at].map(days_after_creation), [0, 25]);
+    assert_eq!(engine.query(GetSecrets).await.unwrap().former_roots.len(), 1);
 }
 
 async fn check_cluster(engine: &Engine) {
@@ -115,6 +132,8 @@ async fn check_docker_objects(engine: &Engine, prefix: &str) {
     assert!(matches!(container.mounts[0].kind, MountKind::Tmpfs { exec: true, uid: 7, gid: 8, .. }));
     let linked = service("linked").await.unwrap().service.spec.clone();
     assert!(linked.task.container.host_uts && linked.task.container.links.contains_key("friend"));
+    let sleep = service("sleepy").await.unwrap().service.spec.sleep.unwrap();
+    assert_eq!((sleep.after, sleep.whole_stack), (Duration::from_mins(24), false));
     let scoped = service("scoped").await.unwrap().service;
     assert!(scoped.spec.task.container.docker_api_node_scope);
     assert_eq!(scoped.replaced_spec.as_ref().unwrap().mode, ServiceMode::Replicated { replicas: 1 });

@@ -1,6 +1,6 @@
 //! Actions on operators.
 
-use swarm_model::{OperatorAccount, OperatorId, OperatorRegistration, RemovedOperator, Timestamp};
+use swarm_model::{OperatorAccount, OperatorId, OperatorRegistration, RemovedOperator, Scope, Timestamp};
 
 use super::{ApplyError, EntryStamp, Result, StoreChange};
 use crate::store::Store;
@@ -8,8 +8,7 @@ use crate::store::Store;
 impl Store {
     pub(super) fn invite_operator(&mut self, stamp: EntryStamp, account: OperatorAccount) -> Result {
         if let Some(former) = self.tables.operators.by_name(&account.name) {
-            // An unused invitation or expired account may be replaced, but an account with a valid certificate may not.
-            if former.registration.is_some() && !former.is_expired(stamp.at) {
+            if former.holds_name(stamp.at) {
                 return Err(ApplyError::NameTaken(account.name));
             }
             let former = former.id;
@@ -45,6 +44,20 @@ impl Store {
         let registration =
             account.registration.as_mut().ok_or(ApplyError::NotFound("operator's certificate"))?;
         registration.valid_until = valid_until.max(registration.valid_until);
+        self.tables.operators.put_account(account);
+        Ok(StoreChange::Operator(id))
+    }
+
+    pub(super) fn set_operator_scope(&mut self, id: OperatorId, scope: Scope) -> Result {
+        let account = self.tables.operators.account(id).ok_or(ApplyError::NotFound("operator"))?;
+        let account = OperatorAccount { scope: Some(scope), ..(**account).clone() };
+        self.tables.operators.put_account(account);
+        Ok(StoreChange::Operator(id))
+    }
+
+    pub(super) fn record_token_use(&mut self, stamp: EntryStamp, id: OperatorId) -> Result {
+        let mut account = (**self.tables.operators.account(id).ok_or(ApplyError::NotFound("token"))?).clone();
+        account.token.as_mut().ok_or(ApplyError::NotFound("token"))?.last_used_at = Some(stamp.at);
         self.tables.operators.put_account(account);
         Ok(StoreChange::Operator(id))
     }

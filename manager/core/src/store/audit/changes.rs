@@ -72,6 +72,7 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
         | Action::RecordAlertDelivery { .. }
         | Action::RecordAcmeAccount { .. }
         | Action::RemoveCertificate { .. }
+        | Action::RecordTokenUse { .. }
         | Action::RenewOperator { .. } => None,
 
         Action::CreateCluster(new) => new_change_record(ObjectKind::Cluster, "create", new.id, "", None),
@@ -163,13 +164,18 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
             new_change_record(ObjectKind::Stack, "progress", "", stack, Some(detail))
         }
 
-        Action::InviteOperator(new) => new_change_record(
-            ObjectKind::Operator,
-            "invite",
-            new.id,
-            &new.name,
-            Some(Detail::OperatorInvited(new.role)),
-        ),
+        Action::InviteOperator(new) => {
+            let verb = if new.token.is_some() { "create" } else { "invite" };
+            let detail = match &new.scope {
+                Some(scope) => Detail::Message(short(&format!("as {} for {scope}", new.role))),
+                None => Detail::OperatorInvited(new.role),
+            };
+            new_change_record(ObjectKind::Operator, verb, new.id, &new.name, Some(detail))
+        }
+        Action::SetOperatorScope { operator: id, scope } => {
+            let detail = Some(Detail::Message(short(&format!("limited to {scope}"))));
+            operator("update", id).map(|record| ChangeRecord { detail, ..record })
+        }
         Action::RegisterOperator { operator: id, .. } => operator("enrol", id),
         Action::RemoveOperator { operator: id, .. } => operator("remove", id),
 
