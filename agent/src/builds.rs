@@ -72,6 +72,9 @@ pub struct BuildRequest {
     pub ssh_agents: Option<SshAgents>,
     /// The image's full names. `RUN --mount=type=cache` directories are scoped to the first name's repository.
     pub names: Vec<String>,
+    /// Prefixes every cache key. It is empty unless the operator is scoped. A step's result also depends on the network
+    /// and on proxy variables, which may contain passwords, so builds never read the entries of another namespace.
+    pub cache_namespace: String,
     pub no_cache: bool,
     /// Commands have only a loopback interface.
     pub without_network: bool,
@@ -253,6 +256,13 @@ impl Builds {
                 PlanOutcome::NeedsImages(needed) => needed,
             };
             for name in needed {
+                // The node would pull the image with the cluster's login, or take it from its own store.
+                if !request.cache_namespace.is_empty() && !request.images.contains_key(&name) {
+                    return Err(BuildError::Image(format!(
+                        "image {name} was not checked against your scope, because only an ONBUILD instruction \
+                         names it; copy a file from it in the Dockerfile too"
+                    )));
+                }
                 let from_registry =
                     || ImageRef { name: name.clone(), digest: None, source: PullSource::Registry };
                 let reference = request.images.get(&name).cloned().unwrap_or_else(from_registry);
@@ -356,7 +366,8 @@ impl Build {
                 content += "\nwithout network";
             }
         }
-        let key = self.store.hash_key(&swarm_build::step_cache_key(step, &base, &content));
+        let inputs = swarm_build::step_cache_key(step, &base, &content);
+        let key = self.store.hash_key(&format!("{}{inputs}", self.request.cache_namespace));
         let finished = |layer| FinishedStep { layer, base: step.base.clone() };
         let slot = Arc::clone(self.step_layers.lock().entry(key.clone()).or_default());
         let mut slot = slot.lock();

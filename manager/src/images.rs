@@ -20,6 +20,7 @@ mod renew_logins;
 mod replicate;
 mod resolve;
 mod retry;
+mod scope;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
@@ -33,7 +34,7 @@ use swarm_image::{
     ContentStore, Credentials, Descriptor, Digest, ImageManifest, Platform, Progress, Reference, Registry,
     RegistryConfig, RegistryOptions, StoreError, archive,
 };
-use swarm_manager_core::api::{ApiError, GetImageUse, ListImages, PutImage, RemoveImage};
+use swarm_manager_core::api::{ApiError, GetImageUse, PutImage, RemoveImage};
 use swarm_model::{Image, Principal, Timestamp};
 use tokio::sync::{Mutex, Notify, RwLock, Semaphore};
 
@@ -49,6 +50,7 @@ pub use receive_built::{PinnedLayers, UnnamedImage};
 pub use registries::{ConfiguredRegistry, RegistryChange};
 pub use resolve::{QueryRegistry, ResolvedImage};
 use retry::TransferRetry;
+use scope::Requester;
 
 /// The maximum number of concurrent loads, saves, pulls and pushes. Each may hold hundreds of open files.
 const MAX_IMAGE_TRANSFERS: usize = 4;
@@ -77,12 +79,6 @@ pub struct PullRequest {
 /// A cloneable handle to this manager's image store, and the party for which the handle acts.
 #[derive(Clone)]
 pub struct Images(Arc<ImagesInner>, Requester);
-
-#[derive(Clone, Default)]
-struct Requester {
-    /// The stack that new names belong to.
-    stack: Option<String>,
-}
 
 struct ImagesInner {
     engine: Engine,
@@ -138,13 +134,8 @@ impl Images {
                 frame_cache: Mutex::default(),
                 config_cache: std::sync::Mutex::default(),
             }),
-            Requester::default(),
+            Requester { by: Principal::Manager, stack: None },
         ))
-    }
-
-    /// Returns a handle that acts for `stack`. An empty name means no stack.
-    pub fn for_stack(&self, stack: &str) -> Self {
-        Self(Arc::clone(&self.0), Requester { stack: (!stack.is_empty()).then(|| stack.to_owned()) })
     }
 
     pub fn content(&self) -> &ContentStore {
@@ -187,6 +178,14 @@ impl Images {
                 }
             }
         }
+        let limited = self.for_caller(&by);
+        for image in import.images.iter_mut().filter(|_| by.scope().is_some()) {
+            // An index may list a manifest that the archive lacks, but that the store has for another stack.
+            image.target = image.first_manifest.clone().ok_or(ImageError::Unnamed)?;
+            for name in &image.names {
+                limited.check_name(name).await?;
+            }
+        }
         let named = import.images.iter().filter(|image| !image.names.is_empty());
         let roots: BTreeSet<Digest> = named.map(|image| image.target.digest).collect();
         self.copy_to_majority(roots.clone()).await?;
@@ -223,7 +222,7 @@ impl Images {
         request: PullRequest,
         progress: impl Fn(Progress) + Send + Sync,
     ) -> Result<Arc<Image>, ImageError> {
-        let pulled = self.pull_and_name(by, request, progress).await;
+        let pulled = self.for_caller(&by).pull_and_name(by, request, progress).await;
         self.collect_garbage();
         pulled
     }
@@ -235,6 +234,15 @@ impl Images {
         progress: impl Fn(Progress) + Send + Sync,
     ) -> Result<Arc<Image>, ImageError> {
         let (reference, platform) = (parse_reference(&name)?, parse_platform(&platform)?);
+        if let Some(scope) = self.scope_without_login(&reference) {
+            return Err(ApiError::Denied(format!(
+                "cannot store {name} for the whole cluster within your scope ({scope}): services and builds use public \
+                 images without a pull; for a private image, ask an admin to add {} to the images of your scope",
+                reference.name()
+            ))
+            .into());
+        }
+        self.check_name(&reference).await?;
         let _permit = self.0.transfer_permits.try_acquire().map_err(|_| ImageError::Busy)?;
         let _gc_guard = self.0.gc_lock.read().await;
         let manifest = self.download(&reference, &platform, login, progress).await?;
@@ -271,7 +279,7 @@ impl Images {
     /// use the image or if the ID has several names.
     pub async fn remove(&self, by: Principal, name: &str, force: bool) -> Result<(), ImageError> {
         let mut names: Vec<String> =
-            self.find_by_id(name).await?.iter().map(|image| image.name.clone()).collect();
+            self.for_caller(&by).find_by_id(name).await?.iter().map(|image| image.name.clone()).collect();
         if names.is_empty() {
             names.push(parse_reference(name)?.to_string());
         }
@@ -311,7 +319,7 @@ impl Images {
     async fn store_name(&self, by: Principal, mut image: Image) -> Result<Arc<Image>, ImageError> {
         (image.stack, image.is_private) = (self.1.stack.clone(), false);
         let placeholder = image.untagged_name();
-        let mut existing = self.0.engine.query(ListImages).await?;
+        let mut existing = self.for_caller(&by).list().await?;
         existing.retain(|other| other.digest == image.digest);
         if Image::untagged_id(&image.name).is_some() {
             if let Some(same) = existing.pop() {
@@ -324,7 +332,7 @@ impl Images {
         if existing.iter().any(|other| other.name == placeholder) {
             // Services that use the placeholder keep running the image, because their specs have its digest.
             match self.0.engine.command(by, RemoveImage { name: placeholder, force: true }).await {
-                Ok(()) | Err(ApiError::NotFound { .. }) => {}
+                Ok(()) | Err(ApiError::NotFound { .. } | ApiError::Denied(_)) => {}
                 Err(error) => return Err(error.into()),
             }
         }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use swarm_image::Digest;
-use swarm_model::{Id, NodeId};
+use swarm_model::{Id, NodeId, Principal};
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
@@ -40,7 +40,9 @@ struct StreamTable {
 /// An image build whose output this manager relays to the operator.
 struct RunningBuild {
     node: NodeId,
+    by: Principal,
     names: Vec<String>,
+    stack: String,
     /// The base images that the node may read for this build.
     base_images: BTreeSet<BaseImage>,
     /// Keeps the base images in the store, even if their names are removed.
@@ -64,6 +66,7 @@ pub struct WaitingOperator {
     /// The operator's first message, which specifies the operation.
     pub request: v1::BeginTaskStream,
     pub messages: Streaming<v1::ToTask>,
+    by: Principal,
     agent: oneshot::Sender<Streaming<v1::FromTask>>,
 }
 
@@ -92,6 +95,7 @@ impl TaskStreams {
     /// Registers an operator. The receiver yields the agent's stream. Returns `None` if there are too many streams.
     pub fn register_operator(
         &self,
+        by: Principal,
         request: v1::BeginTaskStream,
         messages: Streaming<v1::ToTask>,
     ) -> Option<(StreamReservation, oneshot::Receiver<Streaming<v1::FromTask>>)> {
@@ -129,7 +133,7 @@ impl TaskStreams {
         let (agent, agent_stream) = oneshot::channel();
         // The ID is unguessable, so knowing it proves that the leader requested the stream from that agent.
         let id = Id::from_u128(rand::random());
-        self.waiting_operators().insert(id, WaitingOperator { request, messages, agent });
+        self.waiting_operators().insert(id, WaitingOperator { request, messages, by, agent });
         Some((StreamReservation { streams: self.clone(), id, _permit: permits }, agent_stream))
     }
 
@@ -141,7 +145,9 @@ impl TaskStreams {
             let (names, base_images) = (build.names.clone(), BTreeSet::new());
             let running = RunningBuild {
                 node,
+                by: operator.by.clone(),
                 names,
+                stack: build.stack.clone(),
                 base_images,
                 kept_bases: Vec::new(),
                 pinned_layers: None,
@@ -162,6 +168,20 @@ impl TaskStreams {
     /// Returns the image names of a build, or `None` if `node` does not run that build or the operator has left.
     pub fn build_names(&self, id: Id, node: NodeId) -> Option<Vec<String>> {
         self.builds().get(&id).filter(|build| build.node == node).map(|build| build.names.clone())
+    }
+
+    /// Returns the operator and the stack of a build.
+    pub fn build_owner(&self, id: Id) -> Option<(Principal, String)> {
+        self.builds().get(&id).map(|build| (build.by.clone(), build.stack.clone()))
+    }
+
+    /// Whether `image` is the finished layers of a running build of an operator with the same scope as `by`.
+    pub fn is_being_built_by(&self, by: &Principal, image: &v1::ImageRef) -> bool {
+        self.builds().values().any(|build| {
+            build.by.scope() == by.scope()
+                && build.names.first() == Some(&image.name)
+                && build.finished_layers.as_ref().is_some_and(|it| it.digest.to_string() == image.digest)
+        })
     }
 
     /// Pins the layers that the node will not upload, until [`Self::take_pinned_layers`] or the end of the build.

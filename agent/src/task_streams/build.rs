@@ -60,7 +60,8 @@ pub async fn build(
     params: wire::BuildImage,
     halves: StreamHalves,
 ) -> Result<(), Status> {
-    let (executor, id) = (Arc::clone(&node.executor), params.files_id.clone());
+    let executor = Arc::clone(&node.executor);
+    let id = [params.cache_namespace.as_bytes(), &params.files_id[..]].concat();
     let files = tokio::task::spawn_blocking(move || executor.open_build_context(&id)).await;
     let files = match files.unwrap_or_else(|error| Err(io::Error::other(error))) {
         Ok(files) => files,
@@ -224,6 +225,7 @@ fn convert_request(params: wire::BuildImage, files: &Path) -> Result<BuildReques
         extra_hosts,
         shm_bytes,
         stack: _,
+        cache_namespace,
     } = params;
     let normalize = |name: &String| name.parse::<Reference>().map(|name| name.to_string());
     let names = names.iter().map(normalize).collect::<Result<_, _>>().map_err(|error| chain(&error))?;
@@ -251,6 +253,7 @@ fn convert_request(params: wire::BuildImage, files: &Path) -> Result<BuildReques
         secrets,
         ssh_agents: None,
         names,
+        cache_namespace,
         no_cache,
         without_network,
         extra_hosts: extra_hosts.into_iter().map(parse_extra_host).collect::<Result<_, _>>()?,

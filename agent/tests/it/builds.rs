@@ -347,6 +347,24 @@ fn run_mounts_honour_their_options_and_are_separate_per_project() {
     });
 }
 
+#[test]
+fn cached_steps_and_cache_mounts_are_separate_per_namespace() {
+    with_builder(|builder| async move {
+        let dockerfile = "FROM busybox\nRUN echo > /step\nARG ROUND\n\
+            RUN --mount=type=cache,target=/c echo $ROUND >> /c/rounds && cat /c/rounds > /rounds\n";
+        let cases =
+            [("", false, "0\n"), ("a\n", false, "1\n"), ("b\n", false, "2\n"), ("a\n", true, "1\n3\n")];
+        for (round, (namespace, is_cached, rounds)) in cases.into_iter().enumerate() {
+            let mut request =
+                BuildRequest { cache_namespace: namespace.to_owned(), ..builder.request(dockerfile) };
+            request.request.arguments.insert("ROUND".to_owned(), round.to_string());
+            let built = builder.build(request).await;
+            assert_eq!(built.events.contains(&BuildEvent::Cached { step: 1 }), is_cached, "round {round}");
+            assert_eq!(built.read("rounds").trim(), rounds.trim());
+        }
+    });
+}
+
 /// Each of the two stages waits for a marker file from the other stage.
 #[test]
 fn stages_build_concurrently_and_shared_steps_run_once() {

@@ -11,6 +11,7 @@ mod audit_trail;
 mod capture;
 pub(crate) mod format_versions;
 mod identity;
+mod image_scope;
 mod indexes;
 mod networks;
 mod operators;

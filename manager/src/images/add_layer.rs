@@ -6,10 +6,13 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value, json};
 use swarm_image::{ContentStore, Descriptor, ImageManifest, Layer, MAX_DOCUMENT_BYTES, Platform, archive};
+use swarm_manager_core::api::ApiError;
 use swarm_model::{Image, ImageRef, Principal, PullSource};
 use swarm_proto::v1;
 
-use super::{ImageError, Images, parse_new_name, parse_platform, parse_reference, platform_of};
+use super::{
+    ImageError, Images, QueryRegistry, parse_new_name, parse_platform, parse_reference, platform_of,
+};
 
 type JsonObject = Map<String, Value>;
 
@@ -21,7 +24,7 @@ impl Images {
         request: v1::NewImage,
         source: impl Read + Send + 'static,
     ) -> Result<Arc<Image>, ImageError> {
-        let added = self.add_layer_and_name(by, request, source).await;
+        let added = self.for_caller(&by).add_layer_and_name(by, request, source).await;
         self.collect_garbage();
         added
     }
@@ -35,6 +38,7 @@ impl Images {
         let name =
             parse_new_name(if request.name.is_empty() { Image::UNTAGGED_REPOSITORY } else { &request.name })?;
         let platform = parse_platform(&request.platform)?;
+        self.check_name(&name).await?;
         let _permit = self.0.transfer_permits.try_acquire().map_err(|_| ImageError::Busy)?;
         let _gc_guard = self.0.gc_lock.read().await;
         let (mut layers, base) = match request.base.clone() {
@@ -58,9 +62,12 @@ impl Images {
     /// Returns the layers and the configuration of a base image, whose content is then on this manager.
     async fn read_base(
         &self,
-        base: ImageRef,
+        mut base: ImageRef,
         platform: &Platform,
     ) -> Result<(Vec<Layer>, JsonObject), ImageError> {
+        if self.scope().is_some() {
+            base = self.resolve_scoped_base(base).await?;
+        }
         let no_digest = || {
             let name = &base.name;
             ImageError::InvalidOption(format!(
@@ -85,6 +92,22 @@ impl Images {
             Ok((image.layers, document.map_err(invalid)?))
         };
         self.with_image_content(digest, read).await
+    }
+
+    /// The digest and source that a scoped caller sends are not trusted.
+    async fn resolve_scoped_base(&self, base: ImageRef) -> Result<ImageRef, ImageError> {
+        let Some(digest) = &base.digest else { return Ok(base) };
+        let reference = parse_reference(&base.name)?.with_digest(digest.parse().map_err(ImageError::Digest)?);
+        let found = self.resolve(&reference.to_string(), QueryRegistry::Yes).await?.image;
+        if found.source == PullSource::Registry && self.distrusts_registry_of(&reference) {
+            return Err(ApiError::Denied(format!(
+                "cannot copy base image {} to the cluster's store: ask an admin to add {} to the images of your scope",
+                base.name,
+                reference.name()
+            ))
+            .into());
+        }
+        Ok(found)
     }
 
     /// Names an image of this manager's store, once a majority of the managers have it.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use swarm_manager_core::api::{ApiError, ListImages, ResourceKind};
+use swarm_manager_core::api::{ApiError, ResourceKind};
 use swarm_model::Image;
 
 use super::{ImageError, Images, parse_reference};
@@ -20,7 +20,7 @@ impl Images {
         if digits.len() < MIN_ID_DIGITS || !digits.bytes().all(is_digit) {
             return Ok(Vec::new());
         }
-        let mut images = self.0.engine.query(ListImages).await?;
+        let mut images = self.list().await?;
         let name = parse_reference(text).map(|reference| reference.to_string());
         if name.is_ok_and(|name| images.iter().any(|image| image.name == name)) {
             return Ok(Vec::new());

@@ -11,7 +11,6 @@ use swarm_image::{
     ContentStore, Credentials, Descriptor, Digest, ImageBlobs, ImageManifest, MAX_DOCUMENT_BYTES,
     ManifestError, Progress, Reference, archive, media_type_of,
 };
-use swarm_manager_core::api::{GetImage, ListImages};
 use swarm_model::{Image, Principal};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -43,7 +42,7 @@ impl Images {
         let reference = parse_reference(text)?;
         if let (None, Some(digest)) = (reference.tag(), reference.digest()) {
             // `NAME@DIGEST` also selects an image that is stored under a tag of that repository.
-            let mut images = self.0.engine.query(ListImages).await?;
+            let mut images = self.list().await?;
             images.retain(|image| {
                 image.digest == digest.to_string()
                     && parse_reference(&image.name).is_ok_and(|name| name.name() == reference.name())
@@ -53,7 +52,7 @@ impl Images {
             }
         }
         let plain = reference.without_digest().unwrap_or_else(|| reference.clone());
-        let image = self.0.engine.query(GetImage(plain.to_string())).await?;
+        let image = self.get(plain.to_string()).await?;
         match reference.digest() {
             Some(digest) if digest.to_string() != image.digest => {
                 Err(ImageError::DigestMismatch { name: plain.familiar_name(), digest: image.digest.clone() })
@@ -72,14 +71,14 @@ impl Images {
             Ok((read(&image.manifest)?, read(&image.config_blob)?))
         };
         let (manifest, config) = self.with_image_content(&digest, read).await?;
-        let mut images = self.0.engine.query(ListImages).await?;
+        let mut images = self.list().await?;
         images.retain(|image| image.digest == digest);
         Ok(ImageDetails { images, manifest, config })
     }
 
     pub async fn tag(&self, by: Principal, source: &str, target: &str) -> Result<Arc<Image>, ImageError> {
         let name = parse_new_name(target)?.to_string();
-        let image = Image { name, ..Image::clone(self.find_image(source).await?.as_ref()) };
+        let image = Image { name, ..Image::clone(self.for_caller(&by).find_image(source).await?.as_ref()) };
         let tagged = self.store_name(by, image).await?;
         // The name may have referred to another image before.
         self.collect_garbage();
@@ -146,8 +145,9 @@ impl Images {
                 Err(error) => match retry.next_delay(&error) {
                     Some(delay) => tokio::time::sleep(delay).await,
                     None => {
+                        let denied = self.login_error(&reference, &error);
                         let (name, source) = (reference.familiar_name(), Box::new(error));
-                        return Err(ImageError::PushFailed { name, source });
+                        return Err(denied.unwrap_or(ImageError::PushFailed { name, source }));
                     }
                 },
             }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use swarm_errors::chain;
 use swarm_image::{ContentStore, Digest};
-use swarm_manager_core::api::{ApiError, GetImage, ListImages, ListServices, ListStacks, RemoveImage};
+use swarm_manager_core::api::{ApiError, ListServices, ListStacks, RemoveImage};
 use swarm_model::{NodeId, Principal, PullSource, ServiceSpec};
 use swarm_proto::v1;
 use swarm_proto::v1::images_client::ImagesClient;
@@ -69,8 +69,13 @@ impl Images {
     pub async fn prune(
         &self,
         by: Principal,
-        images: BTreeMap<String, String>,
+        mut images: BTreeMap<String, String>,
     ) -> Result<v1::PruneImagesResponse, ImageError> {
+        let limited = self.for_caller(&by);
+        if by.scope().is_some() {
+            let readable: BTreeSet<String> = limited.list().await?.iter().map(|it| it.name.clone()).collect();
+            images.retain(|name, _| readable.contains(name));
+        }
         // Compare listings, because a background collection may delete some of the content first.
         let before = self.with_content(ContentStore::list).await??;
         let mut report = v1::PruneImagesResponse::default();
@@ -94,7 +99,7 @@ impl Images {
             before.iter().filter(|(digest, _)| !content.contains(digest)).map(|(_, bytes)| bytes).sum::<u64>()
         };
         report.freed_bytes = self.with_content(freed).await?;
-        let (current, earlier) = self.list_references().await?;
+        let (current, earlier) = limited.list_references().await?;
         (report.retained_bytes, report.holders) =
             self.with_content(move |content| find_holders(content, current, earlier)).await?;
         Ok(report)
@@ -126,7 +131,7 @@ impl Images {
     }
 
     async fn remove_if_unused(&self, by: &Principal, name: &str, digest: &str) -> Result<bool, ApiError> {
-        let removed = match self.0.engine.query(GetImage(name.to_owned())).await {
+        let removed = match self.get(name.to_owned()).await {
             Ok(image) if image.digest != digest => return Ok(false),
             Ok(_) => {
                 self.0.engine.command(by.clone(), RemoveImage { name: name.to_owned(), force: false }).await
@@ -136,6 +141,7 @@ impl Images {
         match removed {
             Ok(()) => Ok(true),
             Err(ApiError::NotFound { .. } | ApiError::FailedPrecondition(_)) => Ok(false),
+            Err(ApiError::Denied(_)) if by.scope().is_some() => Ok(false),
             Err(error) => Err(error),
         }
     }
@@ -159,10 +165,10 @@ impl Images {
             let image = &spec.task.container.image;
             image.digest.as_ref().filter(|_| image.source == PullSource::Cluster)?.parse::<Digest>().ok()
         };
-        let named = self.0.engine.query(ListImages).await?;
+        let named = self.list().await?;
         let mut current: BTreeSet<Digest> = named.iter().filter_map(|it| it.digest.parse().ok()).collect();
         let mut earlier = Vec::new();
-        for view in self.0.engine.query(ListStacks).await? {
+        for view in self.0.engine.query_as(&self.1.by, ListStacks).await? {
             let revisions = view.stack.revisions.iter();
             let roots = revisions
                 .map(|(number, it)| (*number, it.services.values().filter_map(|spec| root(spec)).collect()));
@@ -172,7 +178,7 @@ impl Images {
                 roots: roots.collect(),
             });
         }
-        for view in self.0.engine.query(ListServices).await? {
+        for view in self.0.engine.query_as(&self.1.by, ListServices).await? {
             let service = &view.service;
             current.extend(root(&service.spec));
             let roots =

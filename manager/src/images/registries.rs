@@ -57,18 +57,28 @@ impl Images {
         Ok(client.1.clone())
     }
 
-    /// Like [`Self::registry_client`], but `login` replaces the stored login for the registry of `reference`.
+    /// Like [`Self::registry_client`], but `login` replaces the stored login for the registry of `reference`. A scoped
+    /// caller gets the stored logins only for the repositories in the scope.
     pub(super) async fn registry_client_as(
         &self,
         reference: &Reference,
         login: Option<Credentials>,
     ) -> Result<Registry, ImageError> {
-        let Some(login) = login else { return self.registry_client().await };
+        let omits_stored_logins = self.scope_without_login(reference).is_some();
+        if login.is_none() && !omits_stored_logins {
+            return self.registry_client().await;
+        }
         let access = self.registries().await?.into_iter().map(|(name, known)| (name, known.access)).collect();
         let mut options = self.0.options.with_overrides(access);
-        options.configs.entry(reference.domain().to_owned()).or_default().credentials = Some(login);
-        // With the shared cache, other requests could use the tokens that this login obtains.
-        options.cache = Arc::default();
+        if omits_stored_logins {
+            // A mirror's login gives access to the same images.
+            options.configs.values_mut().for_each(|config| config.credentials = None);
+        }
+        if let Some(login) = login {
+            options.configs.entry(reference.domain().to_owned()).or_default().credentials = Some(login);
+            // With the shared cache, other requests could use the tokens that this login obtains.
+            options.cache = Arc::default();
+        }
         Ok(Registry::new(options))
     }
 

@@ -6,13 +6,15 @@
 use std::time::Duration;
 
 use swarm_image::{Credentials, Platform, Reference, RegistryError};
-use swarm_manager_core::api::{ApiError, GetImage, ListImages};
+use swarm_manager_core::api::ApiError;
 use swarm_model::{Image, ImageRef, PullSource};
 
 use super::{ImageError, Images, model_platform, parse_reference};
 
 /// The time limit for a registry lookup, including connection and authorisation.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The length of an ID in `image ls`. A shorter text may be the name of a registry's image.
+const SHORT_ID_DIGITS: usize = 12;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResolvedImage {
@@ -50,15 +52,22 @@ impl Images {
         lookup: QueryRegistry,
         login: Option<Credentials>,
     ) -> Result<ResolvedImage, ImageError> {
-        if let Some(image) = self.find_by_id(name).await?.first() {
+        let by_id = self.find_by_id(name).await?;
+        if let Some(image) = by_id.iter().find(|it| name.len() >= SHORT_ID_DIGITS || self.resolves_tag(it)) {
             return Ok(resolved_from_store(&parse_reference(&image.name)?, image));
         }
         let reference = parse_reference(name)?;
+        if let Some(found) = self.find_in_own_services(&reference).await? {
+            return Ok(found);
+        }
         let candidates = match self.find_in_store(&reference).await? {
             StoreLookup::Found(image) => return Ok(resolved_from_store(&reference, &image)),
             StoreLookup::SimilarNames(candidates) => candidates,
         };
-        match lookup {
+        // A node pulls with the cluster's login, and finds any digest among the images that it already has.
+        let needs_proof = self.scope_without_login(&reference).is_some()
+            || self.scope().is_some() && reference.digest().is_some();
+        match if needs_proof { QueryRegistry::Yes } else { lookup } {
             QueryRegistry::Yes => self.resolve_in_registry(&reference, candidates, login).await,
             QueryRegistry::No => Ok(ResolvedImage {
                 image: ImageRef {
@@ -88,12 +97,14 @@ impl Images {
             }),
             (PullSource::Registry, QueryRegistry::No) => Ok(None),
             (PullSource::Registry, QueryRegistry::Yes) => {
-                let client = self.registry_client().await?;
+                let client = self.registry_client_as(&reference, None).await?;
                 let digest = tokio::time::timeout(RESOLVE_TIMEOUT, client.fetch_digest(&reference)).await;
                 match digest.map_err(|_| ImageError::Interrupted)? {
                     Ok(digest) if !is_new(&digest.to_string()) => Ok(None),
                     Ok(_) => self.resolve_in_registry(&reference, Vec::new(), None).await.map(Some),
-                    Err(error) => Err(ImageError::from_registry(&reference, error)),
+                    Err(error) => Err(self
+                        .login_error(&reference, &error)
+                        .unwrap_or_else(|| ImageError::from_registry(&reference, error))),
                 }
             }
         }
@@ -102,14 +113,23 @@ impl Images {
     async fn find_in_store(&self, reference: &Reference) -> Result<StoreLookup, ImageError> {
         if let Some(digest) = reference.digest() {
             let digest = digest.to_string();
-            let images = self.0.engine.query(ListImages).await?;
-            let stored = images.into_iter().find(|image| image.digest == digest);
+            let images = self.list().await?;
+            let stored = images.iter().find(|image| image.digest == digest).cloned();
+            // The spec keeps the tag, and a tag that a service uses is closed to other scopes.
+            if let Some(tagged) = reference.without_digest().filter(|_| stored.is_some())
+                && images.iter().all(|image| image.name != tagged.to_string())
+            {
+                self.check_name(&tagged).await?;
+            }
             return Ok(stored.map_or(StoreLookup::SimilarNames(Vec::new()), |image| {
                 StoreLookup::Found((*image).clone())
             }));
         }
-        match self.0.engine.query(GetImage(reference.to_string())).await {
-            Ok(image) => Ok(StoreLookup::Found((*image).clone())),
+        match self.get(reference.to_string()).await {
+            Ok(image) if self.resolves_tag(&image) => Ok(StoreLookup::Found((*image).clone())),
+            Ok(image) => {
+                Ok(StoreLookup::SimilarNames(vec![format!("{}@{}", reference.familiar_name(), image.digest)]))
+            }
             Err(ApiError::NotFound { candidates, .. }) => Ok(StoreLookup::SimilarNames(candidates)),
             Err(error) => Err(error.into()),
         }
@@ -123,7 +143,19 @@ impl Images {
     ) -> Result<ResolvedImage, ImageError> {
         let (name, registry) = (reference.familiar_name(), reference.domain().to_owned());
         let client = self.registry_client_as(reference, login).await?;
-        let response = tokio::time::timeout(RESOLVE_TIMEOUT, client.resolve(reference)).await;
+        let lookup = async {
+            let resolved = client.resolve(reference).await?;
+            if self.distrusts_registry_of(reference) {
+                client.check_manifests(&reference.with_digest(resolved.target.digest)).await?;
+            }
+            Ok::<_, RegistryError>(resolved)
+        };
+        let response = tokio::time::timeout(RESOLVE_TIMEOUT, lookup).await;
+        if let Ok(Err(error)) = &response
+            && let Some(denied) = self.login_error(reference, error)
+        {
+            return Err(denied);
+        }
         match response {
             Ok(Ok(resolved)) => Ok(ResolvedImage {
                 image: ImageRef {
@@ -161,7 +193,7 @@ fn resolved_from_store(reference: &Reference, image: &Image) -> ResolvedImage {
 }
 
 /// Returns the name with its tag but without its digest, which a spec stores separately. A digest-only name keeps it.
-fn stored_name(reference: &Reference) -> String {
+pub(super) fn stored_name(reference: &Reference) -> String {
     reference.without_digest().unwrap_or_else(|| reference.clone()).to_string()
 }
 

@@ -1,7 +1,7 @@
 //! Chooses the node that builds an image, and requests a build stream from its agent.
 
 use swarm_image::{Digest, Reference};
-use swarm_manager_core::api::{ApiError, ListNodes, NodeView};
+use swarm_manager_core::api::{ApiError, ListNodes, ListOutdatedBuilders, NodeView};
 use swarm_model::{
     Availability, ManagerMessage, NodeState, OperatorRole, Platform, Principal, TaskStreamCall,
 };
@@ -12,6 +12,8 @@ use crate::images::parse_new_name;
 #[derive(Debug)]
 pub struct BuilderRequest {
     pub names: Vec<String>,
+    /// The stack that the names will belong to, or empty.
+    pub stack: String,
     /// The platform, e.g. `linux/amd64`. Empty means any platform.
     pub platform: String,
     /// The ID that pairs the agent's stream with the operator's waiting call.
@@ -27,7 +29,7 @@ impl Operations {
         by: Principal,
         call: BuilderRequest,
     ) -> Result<String, OperationError> {
-        let BuilderRequest { names, platform, stream_id, manager } = call;
+        let BuilderRequest { names, stack, platform, stream_id, manager } = call;
         // The permissions table also lets read-only operators make this call, so the role is checked here.
         if by.actor_lacking_role(OperatorRole::Deployer).is_some() {
             return Err(
@@ -38,7 +40,15 @@ impl Operations {
         let [name, ..] = names.as_slice() else {
             return Err(ApiError::FailedPrecondition("an image name is required".to_owned()).into());
         };
-        let nodes = self.query(&by, ListNodes).await?;
+        let mut nodes = self.query(&by, ListNodes).await?;
+        if by.scope().is_some() {
+            let images = self.images.for_caller(&by).for_stack(&stack);
+            for name in &names {
+                images.check_name(name).await?;
+            }
+            let outdated = self.query(&Principal::Manager, ListOutdatedBuilders).await?;
+            nodes.retain(|view| !outdated.contains(&view.node.id.to_string()));
+        }
         let builder = choose_builder(&nodes, name, &platform).map_err(ApiError::FailedPrecondition)?;
         let call = ManagerMessage::OpenTaskStream(TaskStreamCall {
             stream_id,

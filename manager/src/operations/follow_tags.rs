@@ -10,7 +10,7 @@ use futures_util::{StreamExt, stream};
 use swarm_errors::chain;
 use swarm_manager_core::api::{ListTagFollowers, UpdateService};
 use swarm_manager_core::interface::Leadership;
-use swarm_model::{ImageRef, Principal, Service, ServiceId, ServiceSpec, UpdateState};
+use swarm_model::{ImageRef, Principal, PullSource, Scope, Service, ServiceId, ServiceSpec, UpdateState};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
@@ -22,6 +22,21 @@ const REGISTRY_POLL_INTERVAL: Duration = Duration::from_mins(1);
 /// The wait after a tag changes, so that an operator's own `service update` precedes the automatic update.
 const TAG_CHANGE_DELAY: Duration = Duration::from_secs(1);
 const MAX_CONCURRENT_LOOKUPS: usize = 8;
+
+/// Services with the same key share one lookup.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct LookupKey {
+    name: String,
+    digest: Option<String>,
+    /// The service's stack, if the tag is in the cluster's store and may thus be private. Otherwise empty.
+    stack: String,
+}
+
+fn lookup_key(service: &Service) -> LookupKey {
+    let ImageRef { name, digest, source } = service.spec.task.container.image.clone();
+    let stack = Scope::owner(&service.spec.labels).filter(|_| source == PullSource::Cluster);
+    LookupKey { name, digest, stack: stack.unwrap_or_default().to_owned() }
+}
 
 impl Operations {
     /// Updates `--follow-tag` services whenever this manager is the leader, until it stops.
@@ -58,19 +73,16 @@ impl Operations {
     async fn check_tags(&self, lookup: QueryRegistry, digests: &mut BTreeMap<ServiceId, Option<String>>) {
         // Without a quorum, this check is skipped and the next one retries.
         let Ok(services) = self.query(&Principal::Manager, ListTagFollowers).await else { return };
-        let mut images: Vec<ImageRef> =
-            services.iter().map(|service| service.spec.task.container.image.clone()).collect();
-        images.sort_by(|a, b| (&a.name, &a.digest).cmp(&(&b.name, &b.digest)));
-        images.dedup();
+        let images: BTreeMap<LookupKey, ImageRef> =
+            services.iter().map(|it| (lookup_key(it), it.spec.task.container.image.clone())).collect();
         let newer: BTreeMap<_, _> = stream::iter(images)
-            .map(|image| self.find_newer_image(image, lookup))
+            .map(|(key, image)| self.find_newer_image(key, image, lookup))
             .buffer_unordered(MAX_CONCURRENT_LOOKUPS)
             .filter_map(std::future::ready)
             .collect()
             .await;
         for service in services {
-            let image = &service.spec.task.container.image;
-            let Some(found) = newer.get(&(image.name.clone(), image.digest.clone())) else { continue };
+            let Some(found) = newer.get(&lookup_key(&service)) else { continue };
             let digest = &found.image.digest;
             let has_moved = digests.insert(service.id, digest.clone()).is_some_and(|last| last != *digest);
             if !was_rolled_back(&service, &found.image)
@@ -83,10 +95,12 @@ impl Operations {
 
     async fn find_newer_image(
         &self,
+        key: LookupKey,
         image: ImageRef,
         query_registry: QueryRegistry,
-    ) -> Option<((String, Option<String>), ResolvedImage)> {
-        let found = self.images.resolve_if_changed(&image, query_registry).await.unwrap_or_else(|error| {
+    ) -> Option<(LookupKey, ResolvedImage)> {
+        let images = self.images.for_stack(&key.stack);
+        let found = images.resolve_if_changed(&image, query_registry).await.unwrap_or_else(|error| {
             warn!(
                 image = image.name,
                 error = chain(&error),
@@ -95,7 +109,17 @@ impl Operations {
             );
             None
         });
-        Some(((image.name, image.digest), found?))
+        let found = found?;
+        if !key.stack.is_empty() && images.has_left_scope_of(&key.stack, &image.name).await.ok()? {
+            warn!(
+                image = image.name,
+                stack = key.stack,
+                "not following a tag of another stack, which a scoped deployer of this stack may not read; \
+                 add the image to that scope"
+            );
+            return None;
+        }
+        Some((key, found))
     }
 
     async fn update_image(&self, service: &Service, found: &ResolvedImage) {

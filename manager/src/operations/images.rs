@@ -81,8 +81,13 @@ impl Operations {
     }
 
     /// Starts a push, whose result is the digest in the registry. The push is cancelled when the receiver is dropped.
-    pub fn push_image(&self, name: String, login: Option<Credentials>) -> ProgressReceiver<Digest> {
-        let images = self.images.clone();
+    pub fn push_image(
+        &self,
+        by: &Principal,
+        name: String,
+        login: Option<Credentials>,
+    ) -> ProgressReceiver<Digest> {
+        let images = self.images.for_caller(by);
         spawn_transfer(async move |meter| {
             let (digest, bytes) = images.push(&name, login, |step| meter.report(&step)).await?;
             Ok((bytes, digest))
@@ -92,11 +97,12 @@ impl Operations {
     /// Streams an archive in chunks, until the receiver is dropped.
     pub fn save_images(
         &self,
+        by: &Principal,
         names: Vec<String>,
         omits_names_of_ids: bool,
     ) -> mpsc::Receiver<Result<Bytes, OperationError>> {
         let (chunks, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
-        let images = self.images.clone();
+        let images = self.images.for_caller(by);
         tokio::spawn(async move {
             if let Err(error) = images.save(&names, omits_names_of_ids, chunks.clone()).await {
                 let _ = chunks.send(Err(error.into())).await;

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use swarm_manager_core::api::{
     ApiError, CreateService, GetService, ServiceView, UpdateService, check_client_format,
 };
-use swarm_model::{Id, ImageRef, MountKind, Principal, PullSource, Service, ServiceSpec, UpdateOrder};
+use swarm_model::{Id, ImageRef, MountKind, Principal, PullSource, Scope, Service, ServiceSpec, UpdateOrder};
 
 use super::{OperationError, Operations};
-use crate::images::{ImageError, QueryRegistry};
+use crate::images::{ImageError, Images, QueryRegistry};
 
 impl Operations {
     /// Creates a service, and returns it with warnings for the operator. See [`CreateService`] for `request_id`.
@@ -20,10 +20,12 @@ impl Operations {
     ) -> Result<(ServiceView, Vec<String>), OperationError> {
         let _no_prune = self.images.guard_deployment(std::slice::from_ref(&spec)).await;
         let requested = spec.task.container.image.clone();
-        let spec = Arc::new(self.resolve_spec(spec, query_registry).await?);
+        let images = self.images_for(&by, &spec);
+        let spec = Arc::new(resolve_spec(&images, spec, query_registry).await?);
+        images.check_followed_tag(&spec, None).await?;
         let mut warnings = spec_warnings(&spec);
         warnings.extend(image_warning(&requested, &spec));
-        self.check_digest_pin(&requested, &spec, None).await?;
+        Self::check_digest_pin(&images, &requested, &spec, None).await?;
         let service = self.command(by, CreateService { spec, request_id }).await?;
         warnings.extend(Some(service.colocation_reason.clone()).filter(|text| !text.is_empty()));
         Ok((service, warnings))
@@ -44,16 +46,18 @@ impl Operations {
         let before = self.query(&by, GetService(service.clone())).await?;
         let current = before.service.spec.clone();
         check_client_format(&current, client_format)?;
+        let images = self.images_for(&by, &current);
         let (requested, mut warnings) = (spec.task.container.image.clone(), Vec::new());
         // A forced update finds an unresolved image that has been loaded into the cluster's store since.
         let looks_again = requested.digest.is_none() && spec.task.force_update != current.task.force_update;
         if keeps_image(&requested, &current.task.container.image, query_registry) && !looks_again {
             spec.task.placement.platforms.clone_from(&current.task.placement.platforms);
         } else {
-            spec = self.resolve_spec(spec, query_registry).await?;
+            spec = resolve_spec(&images, spec, query_registry).await?;
             warnings.extend(image_warning(&requested, &spec));
-            self.check_digest_pin(&requested, &spec, Some(&before.service)).await?;
+            Self::check_digest_pin(&images, &requested, &spec, Some(&before.service)).await?;
         }
+        images.check_followed_tag(&spec, Some(&current)).await?;
         warnings.extend(spec_warnings(&spec));
         let old_warnings = spec_warnings(&current);
         warnings.retain(|warning| !old_warnings.contains(warning));
@@ -67,9 +71,13 @@ impl Operations {
         Ok((service, warnings))
     }
 
+    fn images_for(&self, by: &Principal, spec: &ServiceSpec) -> Images {
+        self.images.for_caller(by).for_stack(Scope::owner(&spec.labels).unwrap_or_default())
+    }
+
     /// Rejects a digest for a `--follow-tag` service if the tag points elsewhere, unless an earlier revision used it.
     async fn check_digest_pin(
-        &self,
+        images: &Images,
         requested: &ImageRef,
         spec: &ServiceSpec,
         service: Option<&Service>,
@@ -80,8 +88,7 @@ impl Operations {
             .flat_map(|it| it.revisions.values())
             .any(|it| it.task.container.image.digest == image.digest);
         let may_be_undone = spec.follow_tag && is_pinned(requested) && !has_run;
-        if may_be_undone
-            && matches!(self.images.resolve_if_changed(image, QueryRegistry::Yes).await, Ok(Some(_)))
+        if may_be_undone && matches!(images.resolve_if_changed(image, QueryRegistry::Yes).await, Ok(Some(_)))
         {
             return Err(ApiError::FailedPrecondition(format!(
                 "cannot pin service {} to this digest: it uses --follow-tag, and the tag {} points to a \
@@ -91,22 +98,22 @@ impl Operations {
         }
         Ok(())
     }
+}
 
-    pub(super) async fn resolve_spec(
-        &self,
-        mut spec: ServiceSpec,
-        query_registry: QueryRegistry,
-    ) -> Result<ServiceSpec, ImageError> {
-        let image = &mut spec.task.container.image;
-        let requested = match &image.digest {
-            Some(digest) if !image.name.contains('@') => format!("{}@{digest}", image.name),
-            _ => std::mem::take(&mut image.name),
-        };
-        let resolved = self.images.resolve(&requested, query_registry).await?;
-        *image = resolved.image;
-        spec.task.placement.platforms = resolved.platforms;
-        Ok(spec)
-    }
+pub(super) async fn resolve_spec(
+    images: &Images,
+    mut spec: ServiceSpec,
+    query_registry: QueryRegistry,
+) -> Result<ServiceSpec, ImageError> {
+    let image = &mut spec.task.container.image;
+    let requested = match &image.digest {
+        Some(digest) if !image.name.contains('@') => format!("{}@{digest}", image.name),
+        _ => std::mem::take(&mut image.name),
+    };
+    let resolved = images.resolve(&requested, query_registry).await?;
+    *image = resolved.image;
+    spec.task.placement.platforms = resolved.platforms;
+    Ok(spec)
 }
 
 pub(super) fn spec_warnings(spec: &ServiceSpec) -> Vec<String> {

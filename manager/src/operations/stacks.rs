@@ -7,9 +7,9 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use swarm_manager_core::api::{ApiError, DeployStack, DeploymentView, GetStack};
 use swarm_model::{ImageRef, Principal, Service, ServiceSpec};
 
-use super::services::{image_warning, is_pinned, spec_warnings};
+use super::services::{image_warning, is_pinned, resolve_spec, spec_warnings};
 use super::{OperationError, Operations};
-use crate::images::{ImageError, QueryRegistry, ResolvedImage};
+use crate::images::{ImageError, Images, QueryRegistry, ResolvedImage};
 
 const MAX_CONCURRENT_LOOKUPS: usize = 16;
 /// A deployment is retried if the stack changes meanwhile, e.g. when a service is removed or follows its tag.
@@ -42,11 +42,16 @@ impl Operations {
         let images: Vec<ImageRef> =
             deploy.spec.services.iter().map(|it| it.task.container.image.clone()).collect();
         let services = std::mem::take(&mut deploy.spec.services).into_iter().zip(lookup_modes);
+        let store = self.images.for_caller(&by).for_stack(&deploy.spec.name);
         let resolved = services.map(|(spec, requested)| {
             let existing = current.get(spec.name.as_str()).map(|service| &*service.spec);
-            self.resolve_or_keep_image(spec, requested, existing, refresh)
+            Self::resolve_or_keep_image(&store, spec, requested, existing, refresh)
         });
         deploy.spec.services = stream::iter(resolved).buffered(MAX_CONCURRENT_LOOKUPS).try_collect().await?;
+        for spec in &deploy.spec.services {
+            let existing = current.get(spec.name.as_str()).map(|service| &*service.spec);
+            store.check_followed_tag(spec, existing).await?;
+        }
         let warnings_for = |spec: &ServiceSpec| {
             let name = spec.name.clone();
             let new = match current.get(name.as_str()) {
@@ -107,7 +112,7 @@ impl Operations {
     }
 
     async fn resolve_or_keep_image(
-        &self,
+        images: &Images,
         mut spec: ServiceSpec,
         requested: QueryRegistry,
         current: Option<&ServiceSpec>,
@@ -119,11 +124,11 @@ impl Operations {
             is_same_image(image, existing) && (existing.digest.is_some() || refresh == QueryRegistry::No)
         };
         let Some(current) = current.filter(|current| stays(&current.task.container.image)) else {
-            return self.resolve_spec(spec, requested).await;
+            return resolve_spec(images, spec, requested).await;
         };
         let newer = match is_pinned(image) {
             true => None,
-            false => self.images.resolve_if_changed(&current.task.container.image, refresh).await?,
+            false => images.resolve_if_changed(&current.task.container.image, refresh).await?,
         };
         let ResolvedImage { image, platforms } = newer.unwrap_or_else(|| ResolvedImage {
             image: current.task.container.image.clone(),

@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 
 use swarm_manager_core::api::{
-    AccessVolume, ApiError, GetAnyVolume, GetNode, GetSecrets, ListNodes, ListTasks, ListVolumes, NodeView,
-    PlanRestore, RecordTaskAccess, StackVolumeCounts, VolumeAccessKind, VolumeView, check_backup_location,
+    AccessVolume, ApiError, CheckBackupAccess, GetAnyVolume, GetNode, GetSecrets, ListNodes, ListTasks,
+    ListVolumes, NodeView, PlanRestore, RecordTaskAccess, StackVolumeCounts, VolumeAccessKind, VolumeView,
+    check_backup_location,
 };
 use swarm_model::{
-    Availability, BackupCommand, BackupLocation, Constraint, HostSource, ManagerMessage, NodeId, NodeState,
-    OperatorRole, Principal, Stack, TaskId, TaskStreamCall, VolumeScope,
+    Availability, BackupCommand, Constraint, HostSource, ManagerMessage, NodeId, NodeState, OperatorRole,
+    Principal, Stack, TaskId, TaskStreamCall, VolumeScope,
 };
 
 use super::task_access::choose_volume_writer;
@@ -27,7 +28,8 @@ pub struct VolumeStreamRequest {
     pub is_staged_restore: bool,
     /// A volume that the caller is about to restore. Only the permission is checked.
     pub planned_restore: Option<String>,
-    pub backup_location: Option<BackupLocation>,
+    /// The backups that the request lists, reads or adds to.
+    pub backups: Option<CheckBackupAccess>,
     pub pre_backup_command: Option<BackupCommand>,
     /// The constraints for choosing a node if the volume has no data yet.
     pub constraints: Vec<Constraint>,
@@ -50,7 +52,7 @@ impl Operations {
             access,
             is_staged_restore,
             planned_restore,
-            backup_location,
+            backups,
             pre_backup_command,
             constraints,
             stream_id,
@@ -61,12 +63,8 @@ impl Operations {
             let text = "access to volume data requires the deployer or admin role";
             return Err(ApiError::Denied(text.to_owned()).into());
         }
-        if let Some(backup_location) = backup_location {
-            check_backup_location(
-                &by,
-                &backup_location,
-                &self.query(&Principal::Manager, GetSecrets).await?.bind_paths,
-            )?;
+        if let Some(backups) = backups {
+            self.check_backups(&by, backups).await?;
         }
         if let Some(target) = planned_restore
             && by.actor_lacking_role(OperatorRole::Admin).is_some()
@@ -102,6 +100,15 @@ impl Operations {
             "the volume is on {hostname}, which is not connected: see swarmctl node ls"
         ))
         .into())
+    }
+
+    async fn check_backups(&self, by: &Principal, backups: CheckBackupAccess) -> Result<(), OperationError> {
+        let cluster = self.query(&Principal::Manager, GetSecrets).await?;
+        check_backup_location(by, &backups.location, &cluster.bind_paths)?;
+        match by.scope() {
+            Some(_) => self.command(by.clone(), backups).await,
+            None => Ok(()),
+        }
     }
 
     async fn host_source(

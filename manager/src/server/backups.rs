@@ -2,8 +2,8 @@
 
 mod scheduler;
 
-use swarm_manager_core::api::{GetSecrets, ReadSecret, VolumeAccessKind};
-use swarm_model::{BackupLocation, Constraint, Principal};
+use swarm_manager_core::api::{CheckBackupAccess, GetFile, GetSecrets, ReadSecret, VolumeAccessKind};
+use swarm_model::{BackupLocation, Constraint, FileKind, Principal};
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 use tonic::Status;
@@ -65,7 +65,10 @@ pub fn volume_request(
             What::ListBackups(it) if !it.restore_into.is_empty() => Some(it.restore_into.clone()),
             _ => None,
         },
-        backup_location,
+        backups: backup_location.map(|location| CheckBackupAccess {
+            volume: if let What::RestoreVolume(it) = what { it.of.clone() } else { volume.clone() },
+            location,
+        }),
         constraints: match what {
             What::ImportVolume(it) => parse_constraints(&it.constraints)?,
             _ => Vec::new(),
@@ -83,7 +86,11 @@ fn parse_constraints(texts: &[String]) -> Result<Vec<Constraint>, Status> {
 
 /// Adds the credentials and allowed paths that the agent needs for the backup location, for this call only. Values from
 /// the operator are overwritten.
-pub async fn add_backup_access(operations: &Operations, what: &mut What) -> Result<(), Status> {
+pub async fn add_backup_access(
+    operations: &Operations,
+    by: &Principal,
+    what: &mut What,
+) -> Result<(), Status> {
     let location = match what {
         What::BackUpVolume(it) => {
             it.now = operations.engine.clock().now().as_micros();
@@ -97,7 +104,10 @@ pub async fn add_backup_access(operations: &Operations, what: &mut What) -> Resu
     location.bind_paths.clone_from(&operations.query(&Principal::Manager, GetSecrets).await?.bind_paths);
     location.credentials = match location.secret.as_str() {
         "" => Default::default(),
-        secret => operations.query(&Principal::Manager, ReadSecret(secret.to_owned())).await?.0,
+        secret => {
+            let readable = operations.query(by, GetFile(FileKind::Secret, secret.to_owned())).await?.file;
+            operations.query(&Principal::Manager, ReadSecret(readable.id.to_string())).await?.0
+        }
     };
     Ok(())
 }

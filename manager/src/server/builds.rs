@@ -9,6 +9,7 @@ use swarm_manager_core::api::RecordFailedBuild;
 use swarm_model::{Id, ImageRef, NodeId, Principal, PullSource};
 use swarm_proto::task_stream::QUEUE_CAPACITY;
 use swarm_proto::v1;
+use swarm_proto::v1::begin_task_stream::What;
 use swarm_proto::v1::build_news::News;
 use swarm_proto::v1::from_task::Message as TaskReply;
 use tokio::sync::mpsc;
@@ -23,6 +24,25 @@ use crate::operations::{OperationError, Operations};
 use crate::task_streams::BaseImage;
 
 type ImportResult = Result<v1::BuiltImage, OperationError>;
+
+/// Gives a scoped operator's build its own caches, and lets that operator prefetch only the layers of such a build.
+pub fn limit_to_scope(operations: &Operations, by: &Principal, what: &mut What) -> Result<(), Status> {
+    match (what, by.scope()) {
+        (What::Build(build), scope) => {
+            // No pattern contains a space or a line break, so no namespace is a prefix of another.
+            let namespace =
+                scope.map(|it| format!("scope {} {}\n", it.stacks.join(","), it.images.join(",")));
+            build.cache_namespace = namespace.unwrap_or_default();
+            Ok(())
+        }
+        (What::FetchLayers(v1::FetchLayers { image, .. }), Some(_))
+            if !image.as_ref().is_some_and(|image| operations.task_streams.is_being_built_by(by, image)) =>
+        {
+            Err(build_not_found())
+        }
+        _ => Ok(()),
+    }
+}
 
 /// Relays the node's messages and imports the built image. Stops when the operator disconnects.
 pub fn relay_build(
@@ -131,7 +151,9 @@ pub async fn find_base_image(
 ) -> Reply<v1::ImageRef> {
     let v1::FindBaseImageRequest { stream_id, name } = request;
     let (build, _) = find_build(operations, &stream_id, node)?;
-    let found = operations.images.resolve(&name, QueryRegistry::Yes).await.map_err(OperationError::from)?;
+    let (by, stack) = operations.task_streams.build_owner(build).ok_or_else(build_not_found)?;
+    let images = operations.images.for_caller(&by).for_stack(&stack);
+    let found = images.resolve(&name, QueryRegistry::Yes).await.map_err(OperationError::from)?;
     let ResolvedImage { image, platforms: _ } = found;
     let registry = match image.source {
         PullSource::Cluster => None,
@@ -193,9 +215,7 @@ pub async fn load_finished_layers(
     // Garbage collection was blocked during the import, and the layers are unused if the build has since ended.
     operations.images.collect_garbage();
     let digest = digest.map_err(OperationError::from)?;
-    let digest = Some(digest.ok_or_else(|| {
-        Status::not_found("the image build was not found: it has finished or was cancelled")
-    })?);
+    let digest = Some(digest.ok_or_else(build_not_found)?);
     let name = names.into_iter().next().unwrap_or_default();
     Ok(Response::new((&ImageRef { name, digest, source: PullSource::Cluster }).into()))
 }
@@ -203,5 +223,9 @@ pub async fn load_finished_layers(
 /// Returns the ID and image names of a build that runs on `node` and that this manager relays.
 fn find_build(operations: &Operations, stream: &str, node: NodeId) -> Result<(Id, Vec<String>), Status> {
     let found = stream.parse().ok().and_then(|id| Some((id, operations.task_streams.build_names(id, node)?)));
-    found.ok_or_else(|| Status::not_found("the image build was not found: it has finished or was cancelled"))
+    found.ok_or_else(build_not_found)
+}
+
+fn build_not_found() -> Status {
+    Status::not_found("the image build was not found: it has finished or was cancelled")
 }

@@ -128,16 +128,17 @@ impl Images for ImageCalls {
     }
 
     async fn inspect(&self, request: Request<v1::InspectImageRequest>) -> Reply<v1::InspectImageResponse> {
-        let inspected = self.operations.images.inspect(&request.into_inner().name).await;
+        let (by, request) = split_principal(request)?;
+        let inspected = self.operations.images.for_caller(&by).inspect(&request.name).await;
         let ImageDetails { images, manifest, config } = inspected?;
         let (manifest, config) = (manifest.into(), config.into());
         Ok(Response::new(v1::InspectImageResponse { images: views::wire_images(&images), manifest, config }))
     }
 
     async fn resolve(&self, request: Request<v1::ResolveImageRequest>) -> Reply<v1::ResolveImageResponse> {
-        let (images, request) = (&self.operations.images, request.into_inner());
-        let resolved =
-            images.resolve_as(&request.name, QueryRegistry::Yes, request.login.map(to_credentials)).await?;
+        let (images, (by, request)) = (&self.operations.images, split_principal(request)?);
+        let login = request.login.map(to_credentials);
+        let resolved = images.for_caller(&by).resolve_as(&request.name, QueryRegistry::Yes, login).await?;
         let volumes =
             if request.with_volumes { images.declared_volumes(&resolved.image).await? } else { None };
         let platforms = resolved.platforms.iter().map(Into::into).collect();
@@ -166,16 +167,16 @@ impl Images for ImageCalls {
     }
 
     async fn save(&self, request: Request<v1::SaveImagesRequest>) -> Reply<Self::SaveStream> {
-        let v1::SaveImagesRequest { names, omits_names_of_ids } = request.into_inner();
-        let chunks = self.operations.save_images(names, omits_names_of_ids);
+        let (by, v1::SaveImagesRequest { names, omits_names_of_ids }) = split_principal(request)?;
+        let chunks = self.operations.save_images(&by, names, omits_names_of_ids);
         Ok(stream_response(chunks, |chunk: Result<Bytes, OperationError>| {
             Ok(v1::BlobChunk { total_bytes: 0, data: chunk? })
         }))
     }
 
     async fn push(&self, request: Request<v1::PushImageRequest>) -> Reply<Self::PushStream> {
-        let v1::PushImageRequest { name, login } = request.into_inner();
-        Ok(stream_response(self.operations.push_image(name, login.map(to_credentials)), |step| {
+        let (by, v1::PushImageRequest { name, login }) = split_principal(request)?;
+        Ok(stream_response(self.operations.push_image(&by, name, login.map(to_credentials)), |step| {
             let TransferProgress { done_bytes, total_bytes, result } = step?;
             let digest = result.map(|digest| digest.to_string()).unwrap_or_default();
             Ok(v1::PushImageProgress { done_bytes, total_bytes, digest })

@@ -1,6 +1,6 @@
 //! The `Registries` gRPC service: operators manage the settings, and nodes fetch them before a pull.
 
-use swarm_image::Credentials;
+use swarm_image::{Credentials, Reference};
 use swarm_manager_core::api::{ApiError, GetNodeRegistries};
 use swarm_model::{NodeRole, OperatorRole, Principal};
 use swarm_proto::v1;
@@ -8,7 +8,7 @@ use swarm_proto::v1::registries_server::Registries;
 use tonic::{Request, Response, Status};
 
 use super::Reply;
-use super::callers::split_principal;
+use super::callers::{principal, split_principal};
 use super::grpc_status::from_api_error;
 use super::sessions::calling_member;
 use crate::images::{ConfiguredRegistry, RegistryChange};
@@ -48,8 +48,15 @@ impl Registries for Operations {
         Ok(Response::new(wire_registry(&self.images.change_registry(by, &name, change).await?)))
     }
 
-    async fn list(&self, _: Request<v1::ListRegistriesRequest>) -> Reply<v1::ListRegistriesResponse> {
-        let registries = self.images.registries().await?;
+    async fn list(&self, request: Request<v1::ListRegistriesRequest>) -> Reply<v1::ListRegistriesResponse> {
+        let by = principal(&request)?;
+        let mut registries = self.images.registries().await?;
+        if let Some(scope) = by.scope() {
+            let examples =
+                scope.images.iter().filter_map(|it| it.replace('*', "a").parse::<Reference>().ok());
+            let domains: Vec<String> = examples.map(|name| name.domain().to_owned()).collect();
+            registries.retain(|domain, _| domains.contains(domain));
+        }
         Ok(Response::new(v1::ListRegistriesResponse {
             registries: registries.values().map(wire_registry).collect(),
         }))

@@ -175,8 +175,8 @@ impl TaskStreams for TaskStreamCalls {
         }
         let node_hostname = match (backups::volume_request(&what, &stream_id, &manager)?, what) {
             (Some(call), _) => self.operations.request_volume_stream(by, call).await?,
-            (None, What::Build(v1::BuildImage { names, platform, .. })) => {
-                let call = BuilderRequest { names, platform, stream_id, manager };
+            (None, What::Build(v1::BuildImage { names, stack, platform, .. })) => {
+                let call = BuilderRequest { names, stack, platform, stream_id, manager };
                 self.operations.request_builder(by, call).await?
             }
             (
@@ -236,9 +236,10 @@ impl TaskStreamCalls {
             }
         };
         let for_leader = request_for_leader(&what);
-        backups::add_backup_access(&self.operations, &mut what).await?;
+        builds::limit_to_scope(&self.operations, &by, &mut what)?;
+        backups::add_backup_access(&self.operations, &by, &mut what).await?;
         let begin = v1::BeginTaskStream { task: task.clone(), what: Some(what.clone()) };
-        let waiting = self.operations.task_streams.register_operator(begin, messages);
+        let waiting = self.operations.task_streams.register_operator(by.clone(), begin, messages);
         let (reservation, agent_stream) = waiting.ok_or_else(|| {
             Status::resource_exhausted(
                 "this manager has too many open streams (e.g. exec, cp, build); use another manager",
@@ -254,6 +255,7 @@ impl TaskStreamCalls {
             let mut call = Request::new(request.clone());
             caller.map(|caller| call.extensions_mut().insert(caller));
             by.actor().cloned().map(|by| call.extensions_mut().insert(by));
+            by.scope().cloned().map(|scope| call.extensions_mut().insert(scope));
             // The call carries the operator's identity, and is forwarded to the leader.
             let forwarding =
                 ForwardingService::new(TaskStreamsServer::new(self.clone()), self.forwarder.clone());
@@ -313,8 +315,9 @@ impl TaskStreamCalls {
 /// Returns the request as the leader needs it. A build's files and all secrets are removed.
 fn request_for_leader(what: &What) -> What {
     match what {
-        What::Build(v1::BuildImage { names, platform, .. }) => What::Build(v1::BuildImage {
+        What::Build(v1::BuildImage { names, stack, platform, .. }) => What::Build(v1::BuildImage {
             names: names.clone(),
+            stack: stack.clone(),
             platform: platform.clone(),
             ..v1::BuildImage::default()
         }),

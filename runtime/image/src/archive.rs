@@ -58,6 +58,8 @@ pub struct ImportedImage {
     pub names: Vec<Reference>,
     /// The manifest, or an index over several platforms.
     pub target: Descriptor,
+    /// The manifest of the first platform. Unlike an index, it refers only to blobs that the archive contained.
+    pub first_manifest: Option<Descriptor>,
     /// The platforms for which all blobs are present.
     pub platforms: Vec<Platform>,
     /// All blobs of the image, with `root_descriptor` last.
@@ -236,6 +238,7 @@ impl From<UnverifiedImage> for ImportedImage {
                 blobs.push(blob.clone());
             }
         }
-        Self { names: candidate.names, target: candidate.target, platforms, blobs }
+        let first_manifest = candidate.manifests.first().map(|image| image.manifest.clone());
+        Self { names: candidate.names, target: candidate.target, first_manifest, platforms, blobs }
     }
 }

@@ -186,6 +186,12 @@ impl Registry {
         pull::resolve(&self.shared, reference).await
     }
 
+    /// Checks that the registry has every manifest that the image's index lists. A pull takes a manifest from the local
+    /// store if it can, so an index could otherwise refer to an unrelated image that is stored there.
+    pub async fn check_manifests(&self, reference: &Reference) -> Result<(), RegistryError> {
+        pull::check_manifests(&self.shared, reference).await
+    }
+
     /// Returns the registry's current digest for `reference`. Prefers a HEAD request, which pull quotas do not count.
     pub async fn fetch_digest(&self, reference: &Reference) -> Result<Digest, RegistryError> {
         pull::digest(&self.shared, reference).await

@@ -43,6 +43,9 @@ pub struct BuildArgs {
     /// Update all tasks of this service to the image at once, and roll back if they fail
     #[arg(long, value_name = "SERVICE")]
     pub deploy: Option<String>,
+    /// Stack that the image belongs to; operators who are limited to that stack can use it [default: the service's stack with --deploy]
+    #[arg(long, value_name = "STACK")]
+    pub stack: Option<String>,
     /// Rebuild whenever a file changes, until Ctrl-C
     #[arg(long)]
     pub watch: bool,

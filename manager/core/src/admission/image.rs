@@ -1,5 +1,7 @@
 //! Commands that change the names in the cluster's image store.
 
+mod scope;
+
 use std::sync::Arc;
 
 use swarm_model::{Image, PullSource, Service, SpecError, check_service_name};
@@ -39,9 +41,14 @@ impl Command for PutImage {
                 limit: lookup::MAX_IMAGE_NAME_BYTES,
             }));
         }
+        if let Some(limit) = admission.caller.scope() {
+            (image.stack, image.is_private) =
+                scope::claim_tag(admission.store, limit, &image.name, image.stack.as_deref())?;
+        }
         let existing = admission.store.image(&image.name);
         let is_same = |it: &Arc<Image>| {
             (&it.digest, &it.platform, &it.stack) == (&image.digest, &image.platform, &image.stack)
+                && (image.is_private || !it.is_private)
         };
         if existing.is_some_and(is_same) {
             return Ok(AdmissionDecision::AlreadyDone(CommandSubject::Image(image.name)));
@@ -55,6 +62,25 @@ impl Command for PutImage {
         admission.store.services().filter(follows).try_for_each(|it| admission.check_input_access(it))?;
         let subject = CommandSubject::Image(image.name.clone());
         Ok(AdmissionDecision::propose_one(Action::PutImage(image), subject))
+    }
+}
+
+/// Fails if the caller's scope does not allow a [`PutImage`] with this name and stack. Changes nothing.
+#[derive(Debug, Clone)]
+pub struct CheckImageName {
+    pub name: String,
+    pub stack: Option<String>,
+}
+
+impl Command for CheckImageName {
+    type Response = ();
+    const NEEDS_DISK_SPACE: bool = false;
+
+    fn admit(self, admission: &mut Admission<'_>) -> Result<AdmissionDecision, ApiError> {
+        if let Some(limit) = admission.caller.scope() {
+            scope::claim_tag(admission.store, limit, &self.name, self.stack.as_deref())?;
+        }
+        Ok(AdmissionDecision::AlreadyDone(CommandSubject::Nothing))
     }
 }
 
@@ -92,6 +118,9 @@ impl Command for RemoveImage {
 
     fn admit(self, admission: &mut Admission<'_>) -> Result<AdmissionDecision, ApiError> {
         let Self { name, force } = self;
+        if let Some(limit) = admission.caller.scope() {
+            scope::check_removal(admission.store, limit, &name)?;
+        }
         if admission.store.image(&name).is_none() {
             return Err(lookup::image_not_found(admission.store, &name));
         }

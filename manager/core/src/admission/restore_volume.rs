@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use swarm_model::{DesiredState, Node, Service};
 
+use super::backup::scope::owns_volume;
 use super::{Admission, AdmissionDecision, AdmittedCommand, Claims, Command, CommandSubject};
 use crate::placement::{MovePlanner, RestorePlan};
 use crate::store::{Action, VolumeAccessKind};
@@ -28,6 +29,7 @@ impl Command for FinishRestore {
     type Response = ();
 
     fn admit(self, admission: &mut Admission<'_>) -> Result<AdmissionDecision, ApiError> {
+        self.check_scope(admission)?;
         let to = lookup::node(admission.store, &self.node)?;
         match admission.store.slot_of_volume(&self.volume) {
             Some((service, slot)) => self.admit_slot(admission, service, slot, to),
@@ -37,6 +39,24 @@ impl Command for FinishRestore {
 }
 
 impl FinishRestore {
+    /// A restore also moves the volumes that are mounted with this one, and stops their services.
+    fn check_scope(&self, admission: &Admission<'_>) -> Result<(), ApiError> {
+        let (store, Some(scope)) = (admission.store, admission.caller.scope()) else { return Ok(()) };
+        let linked = store.with_linked_volumes(vec![self.volume.clone()]);
+        let mut volumes = linked.iter().chain(&self.restored_volumes).chain(&self.empty_volumes);
+        let is_own = |name: &String| {
+            owns_volume(store, scope, name) == Some(true)
+                && store.services_mounting(name).all(|service| scope.owns(&service.spec.labels))
+        };
+        if volumes.all(is_own) {
+            return Ok(());
+        }
+        Err(ApiError::Denied(format!(
+            "the restore of volume {} affects volumes or services outside your scope ({scope}); ask an admin to run it",
+            self.volume
+        )))
+    }
+
     fn admit_volumes<'a>(
         self,
         admission: &Admission<'a>,

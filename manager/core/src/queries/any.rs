@@ -54,6 +54,7 @@ any_query! {
     GetNodeImages,
     GetNodeRegistries,
     GetImageUse,
+    ListOutdatedBuilders,
     ListFiles,
     GetFile,
     ListVolumes,

@@ -164,3 +164,17 @@ impl Query for GetImageUse {
         })
     }
 }
+
+/// Lists the IDs of the nodes that run an older version, which would not keep the build caches of scopes apart.
+#[derive(Debug, Clone)]
+pub struct ListOutdatedBuilders;
+
+impl Query for ListOutdatedBuilders {
+    type Response = Vec<String>;
+
+    fn execute(self, input: &QueryInput<'_>) -> Result<Vec<String>, ApiError> {
+        let observed = input.leader()?.observed;
+        let outdated = input.store.nodes().filter(|node| observed.is_outdated(node.id, input.store));
+        Ok(outdated.map(|node| node.id.to_string()).collect())
+    }
+}

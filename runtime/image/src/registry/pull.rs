@@ -19,12 +19,21 @@ use crate::{
 pub(super) const MAX_PARALLEL_TRANSFERS: usize = 3;
 /// Bounds the fetch rounds of a pull: nested indexes, the manifest, then the configuration and layers.
 const MAX_FETCH_ROUNDS: usize = 8;
+/// The limit for the documents of one image that [`check_manifests`] reads.
+const MAX_CHECKED_DOCUMENTS: usize = 64;
 
 pub(super) async fn resolve(
     shared: &RegistryInner,
     reference: &Reference,
 ) -> Result<ResolvedImage, RegistryError> {
     shared.try_sources(reference, |source| async move { source.resolve().await }.boxed()).await
+}
+
+pub(super) async fn check_manifests(
+    shared: &RegistryInner,
+    reference: &Reference,
+) -> Result<(), RegistryError> {
+    shared.try_sources(reference, |source| async move { source.check_manifests().await }.boxed()).await
 }
 
 pub(super) async fn digest(shared: &RegistryInner, reference: &Reference) -> Result<Digest, RegistryError> {
@@ -76,6 +85,22 @@ impl ImageSource<'_> {
             Document::Manifest(manifest) => vec![self.fetch_config(&manifest.config).await?.platform],
         };
         Ok(ResolvedImage { target, platforms })
+    }
+
+    async fn check_manifests(&self) -> Result<(), RegistryError> {
+        let (mut target, mut bytes) = self.fetch_root_document().await?;
+        let mut pending: Vec<Descriptor> = Vec::new();
+        for _ in 0..MAX_CHECKED_DOCUMENTS {
+            if let Document::Index(entries) = self.with_image_context(Document::parse(&bytes, &target))? {
+                pending.extend(
+                    entries.into_iter().filter(manifest::IndexEntry::is_image).map(|it| it.descriptor),
+                );
+            }
+            let Some(next) = pending.pop() else { return Ok(()) };
+            bytes = self.fetch_document("manifests", &next, &next.media_type).await?;
+            target = next;
+        }
+        Err(self.bad_response(format!("the index lists more than {MAX_CHECKED_DOCUMENTS} images")))
     }
 
     async fn store_root_document(&self, store: &ContentStore) -> Result<Descriptor, RegistryError> {

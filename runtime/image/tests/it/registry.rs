@@ -361,3 +361,16 @@ async fn mirrors_are_tried_first_and_the_registry_is_the_fallback() {
     f.registry.resolve(&f.server.reference(":1")).await.unwrap();
     assert_eq!(empty.take_request_paths(), ["/v2/cache/app/manifests/1"]);
 }
+
+#[tokio::test]
+async fn an_index_passes_the_check_only_if_the_registry_has_its_manifests() {
+    let fixture = fixture().await;
+    let index = json!({ "schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": [fixture.image.target()] });
+    fixture.server.serve_body("/v2/app/manifests/index", OCI_INDEX, index.to_string().as_bytes());
+    let reference = fixture.server.reference(":index");
+    let error = fixture.registry.check_manifests(&reference).await.unwrap_err();
+    assert!(matches!(error, RegistryError::NotFound { .. }), "{error}");
+    fixture.registry.resolve(&reference).await.unwrap();
+    fixture.server.serve_image(&fixture.image, "1");
+    fixture.registry.check_manifests(&reference).await.unwrap();
+}

@@ -50,10 +50,15 @@ const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 const IMAGE_CONTEXT_PREFIX: &str = "docker-image://";
 
 /// Runs `image build`. Ctrl-C terminates this process, which cancels the build.
-pub async fn run(client: &Client, args: BuildArgs) -> Result<()> {
+pub async fn run(client: &Client, mut args: BuildArgs) -> Result<()> {
+    if args.stack.is_some() {
+        crate::older_managers::require_format(client, 14, "--stack").await?;
+    }
     if let Some(service) = &args.deploy {
         // Fails before the build if the service does not exist.
-        client.services().get(v1::GetServiceRequest { service: service.clone() }).await?;
+        let found = client.services().get(v1::GetServiceRequest { service: service.clone() }).await?;
+        let labels = found.into_inner().spec.unwrap_or_default().labels;
+        args.stack = args.stack.or_else(|| swarm_model::Scope::owner(&labels).map(str::to_owned));
     }
     if !args.watch {
         return build_and_deploy(client, &args).await;
@@ -273,6 +278,7 @@ fn prepare_request(args: BuildArgs) -> Result<(v1::BuildImage, BuildContext)> {
     let arguments = args.build_arg.iter().flatten().filter_map(|argument| argument.split_once('='));
     let request = v1::BuildImage {
         names: args.tags,
+        stack: args.stack.unwrap_or_default(),
         dockerfile: source.dockerfile.clone(),
         target_stage: args.target,
         arguments: arguments.map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),

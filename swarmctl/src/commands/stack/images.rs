@@ -52,7 +52,9 @@ pub async fn build(
     if let BuildPurpose::Plan(plan_tags) = &mut purpose {
         for (_, args) in &mut builds {
             // Keep the image's repository name, so that a later deployment finds this build's cached steps.
-            args.tags = vec![format!("{}:plan-{:08x}", split_tag(&args.tags[0]).0, rand::random::<u32>())];
+            // A scoped operator may use a tag that starts with the stack's name in any repository.
+            let (repository, owner) = (split_tag(&args.tags[0]).0, args.stack.as_deref().unwrap_or_default());
+            args.tags = vec![format!("{repository}:{owner}-plan-{:08x}", rand::random::<u32>())];
             plan_tags.extend(args.tags.clone());
         }
     }
@@ -160,6 +162,7 @@ fn build_args(image: &str, build: &Build, quiet: bool, files: &mut Vec<NamedTemp
         ssh: build.ssh_agents.iter().map(ssh).collect(),
         build_context: build.additional_contexts.clone().into_iter().collect(),
         deploy: None,
+        stack: Some(build.stack.clone()),
         watch: false,
         dry_run: false,
         no_cache: build.no_cache,

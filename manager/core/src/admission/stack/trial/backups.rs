@@ -37,7 +37,11 @@ impl DeploymentBuilder<'_, '_> {
             (Some(current), Some(wanted)) if is_ours && current.has_settings_of(wanted) => return Ok(()),
             (Some(_), Some(_)) if !is_ours => {
                 if let Some(other) = author.filter(|other| self.store.stack(other).is_some()) {
-                    self.warnings.push(format!("volume {name} keeps the backup schedule of stack {other}"));
+                    let is_hidden = self.with_admission(|admission| {
+                        admission.caller.scope().is_some_and(|scope| !scope.allows_stack(other))
+                    });
+                    let other = if is_hidden { "another stack".to_owned() } else { format!("stack {other}") };
+                    self.warnings.push(format!("volume {name} keeps the backup schedule of {other}"));
                     return Ok(());
                 }
                 self.warnings.push(format!(
