@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io::Read;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsFd;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use swarm_agent_core::Listeners;
@@ -21,10 +22,14 @@ const MAX_PROBED_PORTS: usize = 4;
 
 /// Returns the listeners in the network namespace of `pid`. An exited process has none.
 pub(crate) async fn find_listeners(assignment: &Assignment, pid: i32) -> Listeners {
-    // Fall back to the socket table, because netlink reports no listeners without the `tcp_diag` module.
-    let watched = assignment.watched_ports();
-    let is_complete = move |found: &Listeners| watched.is_subset(&found.reachable_ports);
-    let scan = move || scan_netlink(pid).ok().filter(is_complete).unwrap_or_else(|| scan_socket_table(pid));
+    // Without the `tcp_diag` module, netlink reports no listeners. The slower socket table is read until it has
+    // reported one.
+    static NETLINK_WORKS: AtomicBool = AtomicBool::new(false);
+    let is_trusted = |found: &Listeners| {
+        let has_listener = *found != Listeners::default();
+        NETLINK_WORKS.fetch_or(has_listener, Ordering::Relaxed) || has_listener
+    };
+    let scan = move || scan_netlink(pid).ok().filter(is_trusted).unwrap_or_else(|| scan_socket_table(pid));
     let mut found = tokio::task::spawn_blocking(scan).await.unwrap_or_default();
     if can_redirect_ports(assignment) {
         let closed = &assignment.watched_ports() - &found.reachable_ports;

@@ -3,15 +3,16 @@
 //! The session has a dedicated connection. Image content and logs use other connections, because data that is read
 //! slowly fills a connection's flow-control window and would delay heartbeats.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use swarm_model::{
-    CertificateReport, EncryptionReport, HostPort, Machine, NodeRole, NodeVolumes, Timestamp, TunnelKey,
+    Assignment, CertificateReport, EncryptionReport, HostPort, Machine, NodeRole, NodeVolumes, ServiceId,
+    Timestamp, TunnelKey,
 };
 use swarm_proto::v1::{NodeUsage, UsageReport};
 use tokio::sync::watch;
@@ -67,6 +68,10 @@ pub(crate) struct NodeReports {
     pub encryption: WatchedValue<EncryptionReport>,
     pub routes_applied: WatchedValue<swarm_model::RoutesApplied>,
     pub traffic: WatchedValue<Vec<swarm_model::RouteTraffic>>,
+    /// The services that can sleep and have requests at this node's proxy.
+    pub demand: WatchedValue<BTreeSet<ServiceId>>,
+    /// The services that can sleep and have an operator's stream open. Each stream holds a strong reference.
+    pub streamed_services: watch::Sender<Vec<Weak<ServiceId>>>,
     pub faults: WatchedValue<Vec<swarm_model::NodeFault>>,
     pub usage: WatchedValue<UsageReport>,
     pub node_usage: WatchedValue<NodeUsage>,
@@ -135,6 +140,17 @@ impl Managers {
     /// Drops the cached image content connection after a failure, so that the next fetch reconnects.
     pub(crate) fn reset_content_channel(&self) {
         *self.state.content_channel.lock() = None;
+    }
+
+    /// Keeps the task's service from sleeping until the result is dropped.
+    #[must_use]
+    pub(crate) fn keep_awake(&self, assignment: &Assignment) -> Option<Arc<ServiceId>> {
+        let service = assignment.can_sleep.then(|| Arc::new(assignment.service))?;
+        self.reports.streamed_services.send_modify(|all| {
+            all.retain(|it| it.strong_count() > 0);
+            all.push(Arc::downgrade(&service));
+        });
+        Some(service)
     }
 
     pub(crate) fn set_current_manager(&self, manager: String) {

@@ -20,7 +20,7 @@ use crate::event_sender::EventSender;
 use crate::executor::Executor;
 use crate::host_prober::HostProber;
 use crate::logs::LogStreams;
-use crate::manager_connections::{Managers, WatchedValue};
+use crate::manager_connections::{Managers, NodeReports, WatchedValue};
 use crate::node_health;
 use crate::task_streams::TaskStreams;
 
@@ -30,6 +30,8 @@ const MAX_OUTBOUND_MESSAGES: usize = 1_024;
 const MAX_MESSAGE_BYTES: usize = 64 << 20;
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 const USAGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// This is below the shortest idle time after which a service sleeps.
+const STREAM_DEMAND_INTERVAL: Duration = Duration::from_millis(500);
 const LEADER_TRAILER: &str = "swarm-leader";
 /// The gRPC trailer in which a manager reports when this node was removed.
 const REMOVED_TRAILER: &str = "swarm-removed";
@@ -143,8 +145,8 @@ async fn run(
         () = report_changes(&reports.volumes, AgentMessage::Volumes, &outbound) => Ok(()),
         () = report_changes(&reports.tunnel_keys, AgentMessage::TunnelKeys, &outbound) => Ok(()),
         () = report_changes(&reports.encryption, AgentMessage::Encryption, &outbound) => Ok(()),
-        () = report_changes(&reports.routes_applied, AgentMessage::RoutesApplied, &outbound) => Ok(()),
-        () = report_traffic(managers, &outbound) => Ok(()),
+        () = report_proxy(managers, &outbound) => Ok(()),
+        () = report_streamed_services(managers, &outbound) => Ok(()),
     };
     match result {
         Ok(()) => CloseReason::Failed(format!("manager {manager} closed the connection")),
@@ -180,14 +182,44 @@ async fn report_changes<T: Clone + PartialEq>(
     }
 }
 
-/// Sends only new traffic reports, because an earlier session may have sent the last report.
-async fn report_traffic(managers: &Managers, outbound: &mpsc::Sender<wire::AgentMessage>) {
-    let mut reports = managers.reports.traffic.watch();
-    while reports.changed().await.is_ok() {
-        let message = AgentMessage::Traffic(reports.borrow_and_update().clone().unwrap_or_default());
-        if outbound.send((&message).into()).await.is_err() {
+/// Sends the proxy's reports. A new session gets the last demand and acknowledgement, but only new traffic reports,
+/// because an earlier session may have sent the last one.
+async fn report_proxy(managers: &Managers, outbound: &mpsc::Sender<wire::AgentMessage>) {
+    let NodeReports { demand, routes_applied, traffic, .. } = &*managers.reports;
+    let (mut demand, mut applied, mut traffic) = (demand.watch(), routes_applied.watch(), traffic.watch());
+    demand.mark_changed();
+    applied.mark_changed();
+    loop {
+        let message = tokio::select! {
+            Ok(()) = demand.changed() => {
+                demand.mark_changed();
+                None
+            }
+            Ok(()) = applied.changed() => applied.borrow_and_update().clone().map(AgentMessage::RoutesApplied),
+            Ok(()) = traffic.changed() => traffic.borrow_and_update().clone().map(AgentMessage::Traffic),
+            else => return,
+        };
+        // Demand goes first, because the leader may stop an idle service on either of the other reports.
+        let is_new = demand.has_changed().unwrap_or_default();
+        let services =
+            is_new.then(|| demand.borrow_and_update().clone()).flatten().filter(|it| !it.is_empty());
+        for message in services.map(AgentMessage::Demand).into_iter().chain(message) {
+            if outbound.send((&message).into()).await.is_err() {
+                return;
+            }
+        }
+    }
+}
+
+/// Reports operators' open streams, such as `exec`, as demand for their services.
+async fn report_streamed_services(managers: &Managers, outbound: &mpsc::Sender<wire::AgentMessage>) {
+    let mut streams = managers.reports.streamed_services.subscribe();
+    while streams.wait_for(|all| all.iter().any(|it| it.strong_count() > 0)).await.is_ok() {
+        let services = streams.borrow().iter().filter_map(|it| Some(*it.upgrade()?)).collect();
+        if outbound.send((&AgentMessage::Demand(services)).into()).await.is_err() {
             return;
         }
+        tokio::time::sleep(STREAM_DEMAND_INTERVAL).await;
     }
 }
 

@@ -27,6 +27,6 @@ pub use image::{Archive, append, busybox_image, demo_image};
 pub use leaks::{cgroups_named, container_directories};
 pub use process::{KillOnDrop, binary, kill, require_root, signal};
 pub use registry::{Registry, USER};
-pub use routes::{RouteClient, RouteLoad, RouteResponse, proxy_pids};
+pub use routes::{RouteClient, RouteLoad, RouteResponse, proxy_pids, request_burst};
 pub use ui_server::UiServer;
 pub use wait::{back_off, ensure, eventually, poll_until};

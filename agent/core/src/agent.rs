@@ -410,13 +410,15 @@ impl AgentCore {
     }
 
     /// Returns the images that tasks need. An ended task with local data still needs its image: after a reboot its
-    /// replacement must start on this node, even if there is no free space to pull the image.
+    /// replacement must start on this node, even if there is no free space to pull the image. A sleeping
+    /// service needs its image to wake.
     pub fn needed_images(&self) -> BTreeSet<ImageRefKey> {
         let slot = |entry: &TaskEntry| (entry.assignment.service, entry.assignment.slot);
         let (open, ended): (Vec<&TaskEntry>, Vec<&TaskEntry>) =
             self.tasks.values().partition(|entry| entry.phase != TaskPhase::Ended);
         let served: BTreeSet<_> = open.iter().map(|entry| slot(entry)).collect();
-        let awaited = ended.into_iter().filter(|it| it.assignment.keeps_data && !served.contains(&slot(it)));
+        let may_return = |entry: &TaskEntry| entry.assignment.keeps_data || entry.assignment.can_sleep;
+        let awaited = ended.into_iter().filter(|it| may_return(it) && !served.contains(&slot(it)));
         open.iter()
             .copied()
             .chain(awaited)

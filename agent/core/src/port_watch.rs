@@ -10,6 +10,8 @@ pub(crate) const LISTEN_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// A missing port is reported only after this time, so that an ordinary start causes no extra report.
 const REPORT_MISSING_AFTER: Duration = Duration::from_secs(1);
 const MIN_SCAN_INTERVAL: Duration = Duration::from_millis(2);
+/// Requests may be waiting for a service that can sleep, so its scan interval is only this fraction of its age.
+const WAKE_SCAN_DIVISOR: u32 = 16;
 /// Pairs of a container age and the longest scan interval for containers below that age.
 const SCAN_INTERVALS: [(Duration, Duration); 3] = [
     (LISTEN_GRACE_PERIOD, Duration::from_millis(50)),
@@ -119,10 +121,31 @@ impl PortWatch {
                 .iter()
                 .find(|(below, _)| age < *below)
                 .map_or(MAX_SCAN_INTERVAL, |(_, it)| *it);
-            return Some(age.clamp(MIN_SCAN_INTERVAL, longest));
+            let interval = if assignment.can_sleep { age / WAKE_SCAN_DIVISOR } else { age };
+            return Some(interval.clamp(MIN_SCAN_INTERVAL, longest));
         }
         let is_recent = age.saturating_sub(self.last_change_age) < FAST_SCAN_PERIOD;
         let interval = if is_recent { FAST_SCAN_INTERVAL } else { MAX_SCAN_INTERVAL };
         (!assignment.required_ports.is_empty()).then_some(interval)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_model::{DesiredState, TaskId};
+
+    use super::*;
+
+    #[test]
+    fn the_port_of_a_waking_service_is_found_soon_after_it_opens() {
+        let mut assignment = crate::fake::test_assignment(TaskId::from_u128(1), DesiredState::Running);
+        (assignment.can_sleep, assignment.required_ports) = (true, [80].into());
+        for (opens_ms, late_ms) in [(5, 2), (30, 2), (300, 20), (4_000, 50)] {
+            let (watch, mut age) = (PortWatch::for_new_container(), Duration::ZERO);
+            while age < Duration::from_millis(opens_ms) {
+                age += watch.next_scan_delay(&assignment, age).unwrap();
+            }
+            assert!(age <= Duration::from_millis(opens_ms + late_ms), "{opens_ms} ms: found at {age:?}");
+        }
     }
 }

@@ -12,14 +12,26 @@ use swarm_model::{Command, ContainerSpec, HealthState, Timestamp};
 
 /// The number of health check results stored per task, as in Docker.
 const MAX_CHECK_RESULTS: usize = 5;
-/// Until a container is healthy, the delay between checks is the largest of this minimum, ten times a check's duration,
-/// and an eighth of the elapsed start time. Checks therefore use at most a tenth of a CPU, and detect a start at most
-/// an eighth late.
-const MIN_CHECK_DELAY: Duration = Duration::from_millis(20);
-const CHECK_DURATION_FACTOR: u32 = 10;
-const START_TIME_DIVISOR: u32 = 8;
 /// The maximum length of the one-line summary of a check's output.
 const MAX_SUMMARY_BYTES: usize = 256;
+
+/// Until a container is healthy, the delay between checks is the largest of a minimum, a multiple of a check's
+/// duration, and a fraction of the elapsed start time.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct CheckPace {
+    min_delay: Duration,
+    duration_factor: u32,
+    elapsed_divisor: u32,
+}
+
+impl CheckPace {
+    /// Checks use at most a tenth of a CPU, and detect a start at most an eighth late.
+    pub const START: Self =
+        Self { min_delay: Duration::from_millis(20), duration_factor: 10, elapsed_divisor: 8 };
+    /// Requests may be waiting for a service that can sleep, so its checks may use up to half of a CPU.
+    pub const WAKE: Self =
+        Self { min_delay: Duration::from_millis(5), duration_factor: 1, elapsed_divisor: 32 };
+}
 
 /// A health check with all defaults applied.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -232,14 +244,14 @@ impl Readiness {
     }
 
     /// Returns the delay until the next check. While the container starts, it counts towards the start timeout.
-    pub(crate) fn next_check_delay(&mut self) -> Duration {
+    pub(crate) fn next_check_delay(&mut self, pace: CheckPace) -> Duration {
         let Some(check) = &self.check else { return Duration::ZERO };
         if self.ready_since.is_some() {
             return check.interval;
         }
         let took = self.results.last().map_or(Duration::ZERO, |last| last.took);
         let delay =
-            MIN_CHECK_DELAY.max(took * CHECK_DURATION_FACTOR).max(self.start_elapsed / START_TIME_DIVISOR);
+            pace.min_delay.max(took * pace.duration_factor).max(self.start_elapsed / pace.elapsed_divisor);
         let delay = delay.min(check.start_interval);
         self.start_elapsed += delay;
         delay
@@ -296,7 +308,7 @@ mod tests {
     }
 
     /// Simulates a container start, and returns how late it is detected and after how many checks.
-    fn simulate_start(lasts: Duration, took: Duration) -> (Duration, u32) {
+    fn simulate_start(pace: CheckPace, lasts: Duration, took: Duration) -> (Duration, u32) {
         let (mut readiness, mut now, mut tries) = (readiness(check()), Duration::ZERO, 0);
         loop {
             tries += 1;
@@ -308,16 +320,24 @@ mod tests {
                 return (now - lasts, tries);
             }
             assert_eq!(readiness.fatal_error(), None, "after {now:?}");
-            now += readiness.next_check_delay();
+            now += readiness.next_check_delay(pace);
         }
     }
 
     #[test]
     fn startup_checks_have_bounded_detection_delay_and_cpu_cost() {
-        for (lasts, took, late, tries) in
-            [(50, 1, 31, 4), (2_000, 1, 260, 40), (20_000, 1, 2_600, 60), (2_000, 100, 1_100, 4)]
-        {
-            let (was_late, tried) = simulate_start(Duration::from_millis(lasts), Duration::from_millis(took));
+        for (pace, lasts, took, late, tries) in [
+            (CheckPace::START, 50, 1, 31, 4),
+            (CheckPace::START, 2_000, 1, 260, 40),
+            (CheckPace::START, 20_000, 1, 2_600, 60),
+            (CheckPace::START, 2_000, 100, 1_100, 4),
+            (CheckPace::WAKE, 50, 1, 7, 10),
+            (CheckPace::WAKE, 2_000, 1, 65, 120),
+            (CheckPace::WAKE, 20_000, 1, 650, 200),
+            (CheckPace::WAKE, 500, 30, 90, 10),
+        ] {
+            let (was_late, tried) =
+                simulate_start(pace, Duration::from_millis(lasts), Duration::from_millis(took));
             assert!(was_late <= Duration::from_millis(late), "{lasts} ms: {was_late:?} late");
             assert!(tried <= tries, "{lasts} ms: {tried} tries");
         }
@@ -329,7 +349,7 @@ mod tests {
         let mut now = Duration::ZERO;
         readiness.record_result(check_result(false, Duration::ZERO));
         while readiness.fatal_error().is_none() {
-            now += readiness.next_check_delay();
+            now += readiness.next_check_delay(CheckPace::START);
             readiness.record_result(check_result(false, Duration::ZERO));
         }
         assert!((100..=105).contains(&now.as_secs()), "{now:?}");
@@ -345,7 +365,7 @@ mod tests {
         {
             for _ in 0..200 {
                 readiness.record_result(check_result(false, Duration::ZERO));
-                readiness.next_check_delay();
+                readiness.next_check_delay(CheckPace::START);
                 assert_eq!(readiness.fatal_error(), None);
             }
             assert_eq!(readiness.ready_since().is_some(), is_ready);

@@ -13,6 +13,7 @@ use tokio::net::unix::OwnedWriteHalf;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
+use crate::demand::Demands;
 use crate::endpoint::{Endpoint, Transport};
 use crate::protocol::{self, Report, Table, Traffic};
 use crate::routing::{Route, RoutingTable};
@@ -34,6 +35,7 @@ pub struct AgentControl {
     /// The request counters by service, host and path. A removed route stays until its last request is reported.
     route_meters: HashMap<(String, String, String), Arc<RouteMeter>>,
     rule_compiler: RuleCompiler,
+    demands: Demands,
     /// Notified when a request to a removed backend has ended.
     backend_released: Arc<Notify>,
     reported_at: Instant,
@@ -50,6 +52,7 @@ impl AgentControl {
             endpoints: HashMap::new(),
             route_meters: HashMap::new(),
             rule_compiler: RuleCompiler::default(),
+            demands: Demands::default(),
             backend_released: Arc::default(),
             reported_at: Instant::now(),
         };
@@ -103,30 +106,42 @@ impl AgentControl {
         let mut ticks = interval(self.shared.limits.tick_interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         ticks.reset();
-        let released = self.backend_released.clone();
+        let (released, demanded) = (self.backend_released.clone(), self.demands.is_urgent.clone());
+        // A new agent must learn at once of the requests that are held.
+        demanded.notify_one();
         let mut reported = None;
         loop {
-            let report = tokio::select! {
+            // Demand comes first: the leader stops an idle service once the table without its backends is applied.
+            let (demand, report) = tokio::select! {
+                () = demanded.notified() => (self.demands.report(), None),
                 Some(table) = tables.recv() => {
                     if let Err(error) = store_table(&self.routing_table_file, &table) {
                         self.shared.log.warn(format_args!("cannot store table {}: {error}", table.id));
                     }
                     self.apply(table);
-                    reported.insert(self.applied_report()).clone()
+                    let applied = reported.insert(self.applied_report()).clone();
+                    (self.demands.report(), Some(applied))
                 }
                 () = released.notified(), if reported.is_some() => {
                     let applied = self.applied_report();
                     if reported.as_ref() == Some(&applied) {
                         continue;
                     }
-                    reported.insert(applied).clone()
+                    (self.demands.report(), Some(reported.insert(applied).clone()))
                 }
-                _ = ticks.tick() => Report::Traffic(self.take_traffic()),
+                _ = ticks.tick() => {
+                    let traffic = self.take_traffic();
+                    let in_flight = traffic.iter().filter(|it| it.concurrency_millis > 0);
+                    in_flight.for_each(|it| self.demands.mark_used(&it.service));
+                    (self.demands.report_tick(), Some(Report::Traffic(traffic)))
+                }
             };
-            match timeout(WRITE_TIMEOUT, protocol::write(&mut writer, &report)).await {
-                Ok(Ok(())) => {}
-                Ok(Err(error)) => return error,
-                Err(elapsed) => return elapsed.into(),
+            for report in demand.into_iter().chain(report) {
+                match timeout(WRITE_TIMEOUT, protocol::write(&mut writer, &report)).await {
+                    Ok(Ok(())) => {}
+                    Ok(Err(error)) => return error,
+                    Err(elapsed) => return elapsed.into(),
+                }
             }
         }
     }
@@ -152,7 +167,10 @@ impl AgentControl {
             routing.insert(self.build_route(spec, rules, meter));
         }
         for (target, backends) in table.auth_backends {
+            let service = table.auth_services_that_sleep.remove(&target);
             let spec = protocol::Route {
+                can_sleep: service.is_some(),
+                service: service.unwrap_or_default(),
                 host: target.clone(),
                 timeout_ms: AUTH_TIMEOUT_MS,
                 backends,
@@ -172,7 +190,7 @@ impl AgentControl {
         self.table_id = table.id;
     }
 
-    fn build_route(&self, spec: protocol::Route, rules: Rules, meter: Arc<RouteMeter>) -> Route {
+    fn build_route(&mut self, spec: protocol::Route, rules: Rules, meter: Arc<RouteMeter>) -> Route {
         let endpoints = spec.backends.iter().map(|it| self.endpoints[&it.address].clone()).collect();
         let tls_name = rules.spec.backend_tls.then(|| {
             let host =
@@ -183,7 +201,9 @@ impl AgentControl {
                 .try_into()
                 .unwrap_or(IpAddr::from(Ipv4Addr::UNSPECIFIED).into())
         });
-        Route { transport: Arc::new(Transport { http2: spec.h2c, tls_name }), spec, endpoints, meter, rules }
+        let transport = Arc::new(Transport { http2: spec.h2c, tls_name });
+        let demand = spec.can_sleep.then(|| self.demands.of_service(spec.service.clone()));
+        Route { spec, endpoints, meter, rules, transport, demand }
     }
 
     fn applied_report(&mut self) -> Report {

@@ -119,8 +119,11 @@ impl Endpoint {
         }
     }
 
+    /// Accepts requests again. An address that returns may belong to a new task, so its failures are forgotten.
     pub fn restore(&self) {
-        self.removed.store(false, SeqCst);
+        if self.removed.swap(false, SeqCst) {
+            self.ejected.store(false, Relaxed);
+        }
     }
 
     pub fn is_removed(&self) -> bool {

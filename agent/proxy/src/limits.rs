@@ -14,6 +14,8 @@ pub struct Limits {
     pub waiting_per_route: usize,
     /// The longest wait for a usable backend.
     pub backend_wait_timeout: Duration,
+    /// The longest wait for a sleeping service. Only `requests_per_route` limits the number of such requests.
+    pub wake_timeout: Duration,
     /// The timeout for the TLS handshake. It applies again to the headers of the first request.
     pub handshake_timeout: Duration,
     /// The time from the end of a response until the next request's headers are complete.
@@ -43,6 +45,8 @@ impl Limits {
         requests_per_route: 4_096,
         waiting_per_route: 1_000,
         backend_wait_timeout: Duration::from_secs(15),
+        // A database and then a slow application may have to start.
+        wake_timeout: Duration::from_secs(120),
         handshake_timeout: Duration::from_secs(10),
         // This exceeds the 60 s of common load balancers, so that they close the connection first.
         keep_alive_timeout: Duration::from_secs(75),

@@ -40,6 +40,9 @@ pub struct Table {
     /// The backends of forward authentication, by [`swarm_model::ForwardAuth::target`].
     #[serde(default)]
     pub auth_backends: BTreeMap<String, Vec<Backend>>,
+    /// The service IDs of the targets in `auth_backends` that can sleep.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub auth_services_that_sleep: BTreeMap<String, String>,
     #[serde(default)]
     pub options: ProxyOptions,
 }
@@ -70,6 +73,9 @@ pub struct Route {
     /// Used instead of `backends` if a rule must not be ignored, so that a proxy without rules cannot serve the route.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub protected_backends: Vec<Backend>,
+    /// Whether a request can wake the service. It has no backends while it is asleep.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub can_sleep: bool,
 }
 
 impl Route {
@@ -112,6 +118,10 @@ pub enum Report {
     Applied { table: u64, draining: BTreeSet<Ipv4Addr> },
     /// The traffic since the last report. It is sent every second, even if empty, and counts each request once.
     Traffic(Vec<Traffic>),
+    /// The IDs of the services that can sleep and have had an admitted request held or in flight since the last tick.
+    /// It is sent at once for a service that was idle or has no backend, and before each other report. An empty set
+    /// is sent only once in a row.
+    Demand(BTreeSet<String>),
 }
 
 /// The requests of one route and revision since the previous report.

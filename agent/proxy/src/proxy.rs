@@ -100,6 +100,7 @@ impl Proxy {
             () = wait_for_hung_worker(&workers) => return shared.log.warn(format_args!("a worker thread hangs; exiting")),
         }
         shared.draining.store(true, Ordering::Relaxed);
+        shared.table_changed.notify_waiters();
         let closed = async {
             while shared.connections.total() > 0 {
                 sleep(DRAIN_POLL_INTERVAL).await;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use http::StatusCode;
 use swarm_model::ProxyOptions;
 
+use crate::demand::ServiceDemand;
 use crate::endpoint::{Endpoint, Transport};
 use crate::rules::Rules;
 use crate::traffic::RouteMeter;
@@ -41,6 +42,8 @@ pub struct Route {
     pub meter: Arc<RouteMeter>,
     pub rules: Rules,
     pub transport: Arc<Transport>,
+    /// Set if the service can sleep.
+    pub demand: Option<Arc<ServiceDemand>>,
 }
 
 /// The values that keep a client on one version or one task.

@@ -19,7 +19,6 @@ pub(super) fn image() -> ImageConfig {
         working_dir: "/srv".to_owned(),
         user: "www".to_owned(),
         exposed_ports: Vec::new(),
-        sleep: None,
         volumes: Vec::new(),
         labels: BTreeMap::new(),
         stop_signal: Some("SIGQUIT".to_owned()),

@@ -36,6 +36,7 @@ pub async fn connect(
         Ok(found) => found,
         Err(rejection) => return reject(halves, rejection).await,
     };
+    let _awake = node.managers.keep_awake(&summary.assignment);
     let task_name = format!("{}.{}", summary.service_name, summary.slot);
     let opened =
         if port == 0 { Ok(None) } else { connect_to_port(container.init_pid(), port).await.map(Some) };

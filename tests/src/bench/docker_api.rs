@@ -2,15 +2,14 @@
 //!
 //! Both servers have the same services and client. They take turns, so that load on the machine affects both.
 
-use std::fs::File;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::path::Path;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use rustix::process::{Pid, Signal, kill_process};
 
 use super::Report;
+use super::docker_engine::DockerEngine;
 use super::process::{load_average, output};
 use super::statistics::{Timings, rounded};
 use crate::e2e::{Cluster, busybox_image, eventually};
@@ -41,6 +40,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     let services = usize::from(options.services);
     let cluster = Cluster::start(1);
     let engine = DockerEngine::start(&cluster.directory().join("docker"))?;
+    output(&mut docker(&engine.socket, "swarm init --advertise-addr 127.0.0.1"))?;
     let sockets = [cluster.socket(1).with_extension("docker.sock"), engine.socket.clone()];
     let archive = busybox_image(IMAGE).write(cluster.directory());
     for socket in &sockets {
@@ -97,41 +97,4 @@ fn time_list(socket: &Path, command: &str, rows: usize) -> anyhow::Result<Durati
     let took = started.elapsed();
     ensure!(table.lines().count() == rows + 1, "docker {command} should list {rows} rows:\n{table}");
     Ok(took)
-}
-
-/// A private Docker Engine in Swarm mode, with its own network and mount namespaces.
-struct DockerEngine {
-    daemon: Child,
-    socket: PathBuf,
-}
-
-impl DockerEngine {
-    fn start(directory: &Path) -> anyhow::Result<Self> {
-        output(Command::new("dockerd").arg("--version")).context("install Debian's docker.io")?;
-        std::fs::create_dir_all(directory)?;
-        let socket = directory.join("sock");
-        let script = "mount -t tmpfs run /run && ip link set lo up && echo {} >config.json && exec dockerd \
-            --config-file config.json --data-root $PWD/data --host unix://$PWD/sock --iptables=false";
-        let daemon = Command::new("unshare")
-            .args(["--net", "--mount", "sh", "-c", script])
-            .current_dir(directory)
-            .stdin(Stdio::null())
-            .stderr(File::create(directory.join("log"))?)
-            .spawn()?;
-        let engine = Self { daemon, socket };
-        eventually("dockerd listens", || {
-            let log = |_| std::fs::read_to_string(directory.join("log")).unwrap_or_default();
-            output(&mut docker(&engine.socket, "version")).map_err(log)
-        });
-        output(&mut docker(&engine.socket, "swarm init --advertise-addr 127.0.0.1"))?;
-        Ok(engine)
-    }
-}
-
-impl Drop for DockerEngine {
-    /// Sends SIGTERM, after which `dockerd` stops its containers and waits at most 15 s for them.
-    fn drop(&mut self) {
-        let _ = kill_process(Pid::from_child(&self.daemon), Signal::TERM);
-        let _ = self.daemon.wait();
-    }
 }

@@ -6,6 +6,7 @@ pub mod build;
 pub mod commit;
 pub mod dashboard;
 pub mod docker_api;
+mod docker_engine;
 pub mod exec;
 pub mod failover;
 pub mod fleet;
@@ -28,6 +29,7 @@ pub mod store;
 pub mod submit;
 pub mod up;
 pub mod volume;
+pub mod wake;
 
 pub mod managers;
 pub mod operator;

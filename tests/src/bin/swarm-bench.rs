@@ -5,7 +5,7 @@ use swarm_runtime::allocator::Allocator;
 use swarm_tests::bench::{
     backup, balance, build, commit, dashboard, docker_api, exec, failover, fleet, idle, ingress, logs, moves,
     network, node_loss, overview, peer_distribution, ready, scheduler, secret, shop, start, store, submit,
-    up, volume,
+    up, volume, wake,
 };
 use tracing_subscriber::EnvFilter;
 
@@ -76,6 +76,8 @@ enum Benchmark {
     Up(up::Options),
     /// `service create` and `update` of three replicas with `--wait-until ready`, against Docker Swarm (root)
     Ready(ready::Options),
+    /// Time to the first byte of a sleeping service, against `docker start`; starts and errors in a burst (root)
+    Wake(wake::Options),
     /// The example's shop under load: deployments, lost hosts, a move of its database, a power cut; lost orders (root)
     Shop(shop::Options),
     #[command(hide = true)]
@@ -124,6 +126,7 @@ fn main() -> anyhow::Result<()> {
         Benchmark::Steady(options) => fleet::steady::run(options)?,
         Benchmark::Up(options) => up::run(options)?,
         Benchmark::Ready(options) => ready::run(options)?,
+        Benchmark::Wake(options) => wake::run(options)?,
         Benchmark::Shop(options) => shop::run(options)?,
         Benchmark::FleetManager(options) => return fleet::serve(options),
     };

@@ -2,8 +2,8 @@
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Barrier};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -154,6 +154,25 @@ impl Drop for RouteLoad {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
     }
+}
+
+/// Sends `count` requests at the same time, each on its own connection. Returns the failures.
+pub fn request_burst(node: Ipv4Addr, host: &str, count: usize) -> Vec<String> {
+    let start = Barrier::new(count);
+    let request = || {
+        let mut client = RouteClient::http(node, host);
+        // After a failure, `get` connects again and reports the error.
+        client.connection = client.connect().ok();
+        start.wait();
+        match client.get("/") {
+            Ok(RouteResponse { status: 200, .. }) => None,
+            other => Some(format!("{other:?}")),
+        }
+    };
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = (0..count).map(|_| scope.spawn(request)).collect();
+        threads.into_iter().filter_map(|thread| thread.join().expect("no panic")).collect()
+    })
 }
 
 /// The proxy processes of a node, oldest first. There are two while an old proxy drains.

@@ -72,4 +72,5 @@ mod ui_terminal;
 mod unregistered_volumes;
 mod up;
 mod volumes;
+mod wake;
 mod without_quorum;

@@ -9,7 +9,7 @@ use super::AgentCore;
 use crate::interface::Operation;
 use crate::port_watch::{PortWatch, StartupStage};
 use crate::probes::RunningProbe;
-use crate::readiness::{CheckResult, NextProbe, Probe, ProbeKind, ProbeResult};
+use crate::readiness::{CheckPace, CheckResult, NextProbe, Probe, ProbeKind, ProbeResult};
 use crate::task::TaskPhase;
 use crate::timers::Timer;
 
@@ -30,6 +30,7 @@ impl AgentCore {
         if std::mem::take(&mut entry.has_stale_ports) {
             self.operations.push(Operation::SetPorts(std::sync::Arc::clone(&entry.assignment)));
         }
+        let can_sleep = entry.assignment.can_sleep;
         let has_ports = !entry.assignment.watched_ports().is_empty();
         let has_check = entry.readiness.as_ref().is_some_and(|readiness| readiness.health().is_some());
         entry.ports = PortWatch::for_new_container();
@@ -41,6 +42,9 @@ impl AgentCore {
             self.queue_status(task);
         } else {
             self.start_checks(now, task);
+        }
+        if can_sleep {
+            self.status_outbox.mark_urgent();
         }
     }
 
@@ -157,9 +161,9 @@ impl AgentCore {
     }
 
     fn on_check_finished(&mut self, now: Timestamp, task: TaskId, run: RunningProbe, result: CheckResult) {
-        let Some(readiness) = self.tasks.get_mut(&task).and_then(|entry| entry.readiness.as_mut()) else {
-            return;
-        };
+        let Some(entry) = self.tasks.get_mut(&task) else { return };
+        let pace = if entry.assignment.can_sleep { CheckPace::WAKE } else { CheckPace::START };
+        let Some(readiness) = entry.readiness.as_mut() else { return };
         // A stall of the agent or host may have caused the failure, so it is ignored, but not twice in a row.
         if run.was_stalled && !run.timed_out && !result.passed && readiness.try_ignore_failure() {
             return self.timers.set(Timer::Check(task), now + STALL_RETRY_DELAY);
@@ -167,7 +171,7 @@ impl AgentCore {
         let (was_ready, passed) = (readiness.ready_since().is_some(), result.passed);
         let before = readiness.failure_state();
         readiness.record_result(result);
-        let delay = readiness.next_check_delay();
+        let delay = readiness.next_check_delay(pace);
         let (must_stop, changed) = (readiness.fatal_error().is_some(), readiness.failure_state() != before);
         if passed && !was_ready {
             self.mark_ready(now, task);

@@ -9,10 +9,13 @@ use http::header::{CONTENT_LENGTH, HOST, TRANSFER_ENCODING};
 use http::uri::{PathAndQuery, Scheme};
 use http::{HeaderValue, Request, Response, StatusCode, Uri, Version};
 use hyper::body::{Body, Incoming};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
 use super::headers::remove_hop_by_hop;
 use super::record::RequestRecord;
+use super::response::LocalAnswer;
+use super::wake;
 use crate::client::Client;
 use crate::endpoint::{BackendLease, Endpoint};
 use crate::interim::InterimSender;
@@ -37,7 +40,7 @@ pub async fn forward(
     target: &ForwardTarget,
     mut route: Arc<Route>,
     record: &mut RequestRecord,
-) -> Result<Response<Incoming>, StatusCode> {
+) -> Result<Response<Incoming>, LocalAnswer> {
     let replayable = request.method().is_idempotent() && request.body().is_end_stream();
     let mut failed = None;
     for attempt in 0..MAX_SEND_ATTEMPTS {
@@ -49,9 +52,10 @@ pub async fn forward(
         let limit = Duration::from_millis(route.spec.timeout_ms);
         let stall = record.client.shared.limits.stall_timeout;
         let sent = {
+            let turn = record.turn.take();
             let response =
                 pin!(await_with_timeout(lease.send(request), limit, stall, record.upload.as_deref()));
-            await_counting_stall(response, &route, &record.client, record.revision()).await?
+            await_counting_stall(response, turn, &route, &record.client, record.revision()).await?
         };
         let mut error = match sent {
             Ok(response) => {
@@ -61,7 +65,7 @@ pub async fn forward(
             Err(error) => error,
         };
         if let Some(status) = record.upload.as_ref().and_then(|it| it.failure()) {
-            return Err(status);
+            return Err(status.into());
         }
         let Some(retry) = error.take_message().or(copy) else {
             let (address, error) = (lease.endpoint.address, error.into_error());
@@ -73,7 +77,7 @@ pub async fn forward(
         let is_sticky = target.affinity.task.is_some() || target.affinity.address_hash.is_some();
         failed = (attempt > 0 || !is_sticky).then(|| lease.endpoint.clone());
     }
-    Err(StatusCode::BAD_GATEWAY)
+    Err(StatusCode::BAD_GATEWAY.into())
 }
 
 /// Chooses a backend and connects to it. `route` is replaced if the routing table changes meanwhile.
@@ -82,12 +86,18 @@ async fn acquire_backend(
     affinity: Affinity,
     avoid: Option<&Arc<Endpoint>>,
     record: &mut RequestRecord,
-) -> Result<BackendLease, StatusCode> {
+) -> Result<BackendLease, LocalAnswer> {
     let client = record.client.clone();
     let (shared, thread) = (&client.shared, client.thread_index);
     let (mut held, mut waiting_since) = (None, None);
     let mut next_count = shared.limits.slow_response_after;
     loop {
+        record.open_request = route.demand.as_ref().map(|it| it.open_request());
+        if wake::is_needed(route)
+            && let Some(lease) = Box::pin(wake::connect(route, affinity, record)).await?
+        {
+            return Ok(lease);
+        }
         if let Some(index) = route.choose_backend(affinity, avoid, thread)
             && let Some(mut lease) = route.endpoints[index].lease(thread)
         {
@@ -119,7 +129,7 @@ async fn acquire_backend(
             next_count = waited + shared.limits.slow_response_after;
         }
         let remaining = shared.limits.backend_wait_timeout.checked_sub(waited).ok_or(status)?;
-        if route.endpoints.iter().any(|it| it.is_usable()) {
+        if wake::is_needed(route) || route.endpoints.iter().any(|it| it.is_usable()) {
             continue;
         }
         if held.is_none() {
@@ -180,13 +190,20 @@ fn copy_head(request: &Request<Upload>) -> Request<Upload> {
     copy
 }
 
-/// Awaits `response`. On a route with a canary, counts it as stalled once it is slow, since it may never finish.
+/// Awaits `response`, and ends the request's `turn`. On a route with a canary, counts the response as stalled once it
+/// is slow, since it may never finish.
 async fn await_counting_stall<F: Future>(
     mut response: Pin<&mut F>,
+    turn: Option<OwnedSemaphorePermit>,
     route: &Route,
     client: &Client,
     revision: u64,
 ) -> F::Output {
+    if let Some(_turn) = turn
+        && let Ok(response) = timeout(wake::MAX_TURN, response.as_mut()).await
+    {
+        return response;
+    }
     if route.spec.canary.is_some() {
         match timeout(client.shared.limits.slow_response_after, response.as_mut()).await {
             Ok(response) => return response,

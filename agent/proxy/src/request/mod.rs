@@ -10,6 +10,7 @@ mod upgrade;
 mod caching;
 mod forward;
 mod headers;
+mod wake;
 
 mod compression;
 mod download;
@@ -25,7 +26,7 @@ use self::download::BodySource;
 pub use self::download::ResponseBody;
 use self::forward::ForwardTarget;
 use self::record::RequestRecord;
-use self::response::{LocalAnswer, ResponseEdits, text_response};
+use self::response::{LocalAnswer, ResponseEdits, not_awake_response, text_response};
 use self::upgrade::UpgradeOffer;
 use crate::client::Client;
 use crate::interim::InterimSender;
@@ -45,6 +46,10 @@ pub async fn serve(
     let mut response = match handle(request, &mut record, &mut edits, interim).await {
         Ok(response) => response,
         Err(LocalAnswer::Response(response)) => *response,
+        Err(LocalAnswer::NotAwake(reason)) => {
+            record.is_proxy_error = true;
+            not_awake_response(reason)
+        }
         Err(LocalAnswer::Status(status)) => {
             record.is_proxy_error = status.is_server_error();
             text_response(status, format!("{status}\n"))

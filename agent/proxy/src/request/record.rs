@@ -11,9 +11,11 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, Uri, V
 use hyper::body::Frame;
 use hyper::upgrade::OnUpgrade;
 use serde::Serialize;
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::headers;
 use crate::client::Client;
+use crate::demand::OpenRequest;
 use crate::endpoint::BackendLease;
 use crate::origin::{self, Origin};
 use crate::protocol::Backend;
@@ -41,6 +43,10 @@ pub struct RequestRecord {
     pub backend: Option<Backend>,
     pub permit: Option<Permit>,
     pub backend_lease: Option<BackendLease>,
+    /// Keeps a service that can sleep awake, until the response or the upgraded connection ends.
+    pub open_request: Option<OpenRequest>,
+    /// The request's turn at a service that has just woken.
+    pub turn: Option<OwnedSemaphorePermit>,
     pub upload: Option<Arc<UploadProgress>>,
     /// The client's and the backend's side of an accepted upgrade.
     pub upgrades: Option<(OnUpgrade, OnUpgrade)>,
@@ -107,6 +113,8 @@ impl RequestRecord {
             backend: None,
             permit: None,
             backend_lease: None,
+            open_request: None,
+            turn: None,
             upload: None,
             upgrades: None,
             response_bytes: 0,

@@ -1,7 +1,7 @@
 //! Builds the proxy's own responses, and applies a route's rules to every response.
 
 use bytes::Bytes;
-use http::header::{CACHE_CONTROL, CONTENT_TYPE, EXPIRES, SET_COOKIE};
+use http::header::{CACHE_CONTROL, CONTENT_TYPE, EXPIRES, RETRY_AFTER, SET_COOKIE};
 use http::{HeaderName, HeaderValue, Request, Response, StatusCode};
 
 use super::caching::{self, RequestKind};
@@ -14,6 +14,8 @@ use crate::routing::Route;
 /// The answer to a request that does not get its application's response.
 pub enum LocalAnswer {
     Status(StatusCode),
+    /// A 503 for a sleeping service, with the reason why the request is not held any longer.
+    NotAwake(&'static str),
     Response(Box<Response<BodySource>>),
 }
 
@@ -42,6 +44,13 @@ pub fn text_response(status: StatusCode, body: String) -> Response<BodySource> {
     let mut response = Response::new(BodySource::Local(Bytes::from(body)));
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    response
+}
+
+pub fn not_awake_response(reason: &str) -> Response<BodySource> {
+    let status = StatusCode::SERVICE_UNAVAILABLE;
+    let mut response = text_response(status, format!("{status}\nThe service is not awake yet: {reason}.\n"));
+    response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("5"));
     response
 }
 

@@ -13,3 +13,4 @@ mod peers;
 mod routing;
 mod rules;
 mod streams;
+mod wake;

@@ -1,5 +1,6 @@
 //! A proxy under test, and scripted peers that send and receive raw HTTP/1.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::time::Duration;
@@ -19,6 +20,7 @@ pub const LONG_TIMEOUT: Duration = Duration::from_secs(3_600);
 pub const TEST_LIMITS: Limits = Limits {
     tick_interval: Duration::from_millis(20),
     backend_wait_timeout: LONG_TIMEOUT,
+    wake_timeout: LONG_TIMEOUT,
     handshake_timeout: LONG_TIMEOUT,
     keep_alive_timeout: LONG_TIMEOUT,
     stall_timeout: LONG_TIMEOUT,
@@ -41,6 +43,11 @@ pub struct TestProxy {
     pub logs: tempfile::TempDir,
     /// The number of proxy errors in all reports so far.
     pub proxy_errors: u64,
+    /// The number of times that requests were counted as waiting, in all reports so far.
+    pub held: u64,
+    /// The services in all demand reports so far.
+    pub demanded: BTreeSet<String>,
+    agents: mpsc::Sender<UnixStream>,
     control: UnixStream,
     /// The response counts of all reports so far, by revision.
     response_counts: std::collections::BTreeMap<u64, [u64; 5]>,
@@ -74,8 +81,34 @@ impl TestProxy {
         let drain = CancellationToken::new();
         let listeners = Listeners { http: plain, https: tls, control: accepted };
         let serving = tokio::spawn(proxy.unwrap().serve(listeners, drain.clone()));
-        let response_counts = Default::default();
-        Self { http, https, drain, serving, logs, proxy_errors: 0, control, response_counts }
+        let (proxy_errors, held, demanded, response_counts) = Default::default();
+        Self {
+            http,
+            https,
+            drain,
+            serving,
+            logs,
+            proxy_errors,
+            held,
+            demanded,
+            agents,
+            control,
+            response_counts,
+        }
+    }
+
+    /// Connects as a new agent.
+    pub async fn reconnect(&mut self) {
+        let (control, theirs) = UnixStream::pair().unwrap();
+        self.agents.send(theirs).await.unwrap();
+        self.control = control;
+    }
+
+    pub async fn wait_for_demand(&mut self, services: &[&str]) {
+        self.wait_for_report(|_, report| {
+            matches!(report, Report::Demand(all) if all.iter().eq(services)).then_some(())
+        })
+        .await;
     }
 
     pub async fn set_routes(&mut self, routes: Vec<Route>) -> Vec<Ipv4Addr> {
@@ -90,7 +123,7 @@ impl TestProxy {
     pub async fn wait_for_applied(&mut self) -> Vec<Ipv4Addr> {
         self.wait_for_report(|_, report| match report {
             Report::Applied { draining, .. } => Some(draining.into_iter().collect()),
-            Report::Traffic(_) => None,
+            Report::Traffic(_) | Report::Demand(_) => None,
         })
         .await
     }
@@ -118,9 +151,13 @@ impl TestProxy {
         with_timeout(async {
             loop {
                 let report = protocol::read(&mut self.control).await.unwrap();
+                if let Report::Demand(services) = &report {
+                    self.demanded.extend(services.iter().cloned());
+                }
                 if let Report::Traffic(all) = &report {
                     for traffic in all {
                         self.proxy_errors += traffic.proxy_errors;
+                        self.held += traffic.held;
                         let sums = self.response_counts.entry(traffic.revision).or_default();
                         sums.iter_mut().zip(traffic.responses).for_each(|(sum, it)| *sum += it);
                     }

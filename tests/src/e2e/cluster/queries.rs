@@ -72,6 +72,15 @@ impl Cluster {
         })
     }
 
+    /// Waits until a service is asleep and its tasks have stopped.
+    pub fn wait_asleep(&self, service: &str) {
+        self.wait_stdout(&["service", "inspect", "--format", "{{.Asleep}}", service], |it| {
+            it.trim() == "true"
+        });
+        let has_stopped = |task: &TaskRow| task.state == "Shutdown";
+        poll_until("the tasks stop", || self.tasks(service), |tasks| tasks.iter().all(has_stopped));
+    }
+
     /// The task ID and container PID of every running task of a service.
     pub fn containers(&self, service: &str) -> BTreeSet<(String, i32)> {
         self.running(service).into_iter().map(|task| (task.id.clone(), self.pid(&task.id))).collect()

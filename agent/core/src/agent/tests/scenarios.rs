@@ -334,6 +334,28 @@ fn a_full_disk_triggers_the_removal_of_all_unused_images() {
 }
 
 #[test]
+fn a_sleeping_service_keeps_its_image_on_a_full_disk() {
+    for (kind, used) in [("", 0), (":sleepy", 1)] {
+        with_task(
+            kind,
+            &format!(
+                "
+                > delta 1.2 1.3 a=shutdown{kind}
+                write a=shutdown
+                stop a
+                > exited a 0
+                write a=shutdown ended=shutdown
+                send a=shutdown
+                > disk-is-full
+                send heartbeat (no room)
+                collect garbage, {used} used, others kept for 0 h
+                "
+            ),
+        );
+    }
+}
+
+#[test]
 fn a_container_without_a_record_is_kept_until_the_assignments_arrive() {
     check(
         "

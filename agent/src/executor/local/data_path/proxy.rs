@@ -8,6 +8,7 @@ mod host_ports;
 mod liveness;
 mod messages;
 
+use std::collections::BTreeSet;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
@@ -88,10 +89,11 @@ impl ProxyController {
         let netns = self.with_network(start_proxy).await?;
         let (node, reports) = (Arc::clone(&self.node), AtomicU64::new(0));
         let ended = tokio::select! {
-            ended = self.control_proxy(&netns, &reports) => ended?,
-            () = liveness::wait_until_hung(&node, &netns, &reports) => DisconnectReason::Hung,
+            ended = self.control_proxy(&netns, &reports) => ended,
+            () = liveness::wait_until_hung(&node, &netns, &reports) => Ok(DisconnectReason::Hung),
         };
-        match ended {
+        node.managers.reports.demand.set(BTreeSet::new());
+        match ended? {
             DisconnectReason::Unused => {
                 // Clients notice that their connections are closed only while the proxy's interface exists.
                 stop_supervisor(&self.node)?;
@@ -165,6 +167,7 @@ impl ProxyController {
                         self.node.managers.reports.traffic.send(messages::to_route_traffic(routes));
                         self.forward_ports(sent.is_some(), &mut forwarded).await;
                     }
+                    Ok(Ok(Report::Demand(services))) => self.node.managers.reports.demand.send(messages::to_service_ids(&services)),
                     Ok(Ok(Report::Applied { table, draining })) => {
                         let Some(sent) = sent.as_ref().filter(|_| table == id) else { continue };
                         if sent.services.is_empty() && draining.is_empty() {

@@ -56,6 +56,7 @@ pub(super) fn assignments(base: Option<&str>, to: &str, words: &[&str]) -> Manag
             Some(kind) if kind.starts_with("settings-") => {
                 assignment.settings_version = kind[9..].parse().unwrap()
             }
+            Some("sleepy") => assignment.can_sleep = true,
             Some("data") => assignment.keeps_data = true,
             Some(service @ ("volume-of-1" | "volume-of-2")) => {
                 assignment.service = ServiceId::from_u128(if service.ends_with('1') { 1 } else { 2 });

@@ -1,7 +1,9 @@
 //! Converts between the cluster's types and the proxy's protocol.
 
+use std::collections::BTreeSet;
+
 use swarm_agent_core::RouteTable;
-use swarm_model::{RequestStats, RouteBackend, RouteTls, RouteTraffic};
+use swarm_model::{RequestStats, RouteBackend, RouteTls, RouteTraffic, ServiceId};
 use swarm_proxy::protocol;
 
 pub(super) fn to_proxy_table(id: u64, routes: &RouteTable) -> protocol::Table {
@@ -16,6 +18,7 @@ pub(super) fn to_proxy_table(id: u64, routes: &RouteTable) -> protocol::Table {
                 https: route.tls != RouteTls::Off,
                 strip_path: route.strip_path,
                 h2c: route.h2c,
+                can_sleep: row.can_sleep,
                 timeout_ms: u64::try_from(route.timeout.as_millis()).unwrap_or(u64::MAX),
                 max_body_bytes: route.max_body_bytes,
                 backends: to_proxy_backends(backends),
@@ -30,6 +33,8 @@ pub(super) fn to_proxy_table(id: u64, routes: &RouteTable) -> protocol::Table {
         table.password_files.extend(password_files.map(|(name, it)| (name.clone(), it.reveal().to_owned())));
         let auth_backends = row.auth_backends.iter();
         table.auth_backends.extend(auth_backends.map(|(target, it)| (target.clone(), to_proxy_backends(it))));
+        let sleeping = row.auth_backends.keys().filter(|_| row.can_sleep);
+        table.auth_services_that_sleep.extend(sleeping.map(|target| (target.clone(), service.to_string())));
     }
     for (host, keys) in &routes.hosts {
         if let Some((chain, key)) = &keys.certificate {
@@ -50,6 +55,10 @@ pub(super) fn to_proxy_table(id: u64, routes: &RouteTable) -> protocol::Table {
 
 fn to_proxy_backends(backends: &[RouteBackend]) -> Vec<protocol::Backend> {
     backends.iter().map(|it| protocol::Backend { address: it.address, revision: it.revision }).collect()
+}
+
+pub(super) fn to_service_ids(services: &BTreeSet<String>) -> BTreeSet<ServiceId> {
+    services.iter().filter_map(|it| it.parse().ok()).take(RouteTraffic::MAX_ENTRIES).collect()
 }
 
 pub(super) fn to_route_traffic(routes: Vec<protocol::Traffic>) -> Vec<RouteTraffic> {

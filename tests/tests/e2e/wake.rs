@@ -1,0 +1,53 @@
+//! A request wakes a sleeping stack. The rules are tested in `agent/proxy` and in the simulator.
+
+use std::io::Write;
+use std::net::TcpStream;
+
+use swarm_tests::e2e::{Cluster, busybox_image, demo_image, poll_until, request_burst};
+
+/// Each request to `web` succeeds only if `db` responds. `db` records each of its starts in its volume.
+const COMPOSE_FILE: &str = "services:
+  web:
+    image: app:1
+    command: [/swarm-demo, serve]
+    stop_signal: KILL
+    environment: {DATABASE: 'db:80'}
+    depends_on: {db: {condition: service_healthy}}
+    x-swarm:
+      sleep: 1s
+      routes: [{host: app.test, port: 80, tls: off}]
+  db:
+    image: app:1
+    command: [sh, -c, 'echo started >>/data/starts; exec /swarm-demo serve']
+    stop_signal: KILL
+    healthcheck: {test: [CMD, /swarm-demo, check, '127.0.0.1:80'], interval: 1m}
+    volumes: ['data:/data']
+volumes:
+  data:
+";
+const SERVICES: [&str; 2] = ["app_web", "app_db"];
+
+#[test]
+fn a_burst_wakes_a_service_and_its_database_once() {
+    let cluster = Cluster::start(1);
+    let mut image = busybox_image("app:1");
+    image.layers.extend(demo_image("demo:1", "1").layers);
+    cluster.load(&image);
+    cluster.ctl_ok(&["up", "-p", "app", "-f", &cluster.write("compose.yaml", COMPOSE_FILE)]);
+    for service in SERVICES {
+        cluster.wait_asleep(service);
+    }
+    poll_until("no shim is left", || cluster.processes(1), |pids| pids.len() == 1);
+    cluster.wait_text(1, "status", 0, "asleep");
+
+    // This request stays open, so the stack does not sleep again during the checks.
+    let mut open_request = TcpStream::connect(cluster.endpoint(1, 80)).unwrap();
+    open_request.write_all(b"GET /sleep/60000 HTTP/1.1\r\nHost: app.test\r\n\r\n").unwrap();
+    assert_eq!(request_burst(cluster.address(1), "app.test", 200), Vec::<String>::new());
+    assert_eq!(SERVICES.map(|service| cluster.tasks(service).len()), [2, 2]);
+    let db = cluster.wait_running("app_db", 1).remove(0).id;
+    assert_eq!(cluster.ctl_ok(&["exec", &db, "cat", "/data/starts"]), "started\nstarted\n");
+    cluster.wait_output(1, "status", |output| output.code == 0);
+    drop(open_request);
+    cluster.finish();
+}
