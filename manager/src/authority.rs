@@ -2,6 +2,7 @@
 //!
 //! A node's ID is derived from its public key, so a join that is repeated with the same key yields the same node.
 
+mod oidc_rules;
 mod operators;
 mod tokens;
 
@@ -36,6 +37,7 @@ const SPARE_ADDRESS_BLOCKS: u32 = 8;
 pub struct ClusterAuthority {
     engine: Engine,
     peers: Peers,
+    oidc: oidc_rules::OidcLogins,
 }
 
 #[derive(Debug)]
@@ -72,6 +74,12 @@ pub enum AdmissionError {
     InvalidOperatorToken(swarm_pki::ParseOperatorTokenError),
     #[error("invalid token: {0}")]
     InvalidAccessToken(swarm_pki::ParseAccessTokenError),
+    #[error("OIDC rule {0:?} not found; an admin can list the rules with `swarmctl token ls`")]
+    OidcRuleNotFound(String),
+    #[error("the OIDC rule {rule} did not accept this job")]
+    Oidc { rule: String, source: crate::oidc::OidcError },
+    #[error("invalid issuer CA: {0}")]
+    InvalidIssuerCa(String),
     #[error("invalid join token: {0}")]
     InvalidToken(swarm_pki::ParseTokenError),
     #[error(
@@ -104,7 +112,7 @@ pub enum AdmissionError {
 
 impl ClusterAuthority {
     pub fn new(engine: Engine, peers: Peers) -> Self {
-        Self { engine, peers }
+        Self { engine, peers, oidc: oidc_rules::OidcLogins::default() }
     }
 
     /// Starts a root CA rotation. The new root issues certificates from now on, and replaces the old root once every

@@ -14,6 +14,7 @@ mod peer_probe;
 mod authority;
 mod images;
 mod leader_terms;
+mod oidc;
 mod raft_transport;
 mod task_logs;
 mod task_streams;

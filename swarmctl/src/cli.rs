@@ -15,6 +15,7 @@ mod image;
 mod late_host;
 mod network;
 mod node;
+mod oidc;
 mod provision;
 mod prune;
 mod registry;

@@ -21,6 +21,7 @@ mod flags;
 mod interrupt;
 mod load_policy;
 mod local_node;
+mod oidc;
 mod older_managers;
 mod output;
 mod parse;

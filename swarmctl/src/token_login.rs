@@ -1,5 +1,5 @@
-//! Connects with the reusable token in `SWARMCTL_TOKEN`. The token is exchanged for a short-lived certificate, which
-//! stays in memory. No file is read or written.
+//! Connects with the reusable token in `SWARMCTL_TOKEN`, or with a CI job's ID token. The token is exchanged for a
+//! short-lived certificate, which stays in memory. No file is read or written.
 
 use std::sync::{Arc, Once};
 
@@ -12,16 +12,18 @@ use swarm_proto::v1::exchange_token_request::Proof;
 
 use crate::context::{CONTEXT_ENV_VAR, HOST_ENV_VAR};
 use crate::failure::{Failure, FailureCode, Result};
+use crate::oidc::{GITHUB_TOKEN_ENV_VAR, ID_TOKEN_ENV_VAR, OIDC_ENV_VAR, OidcLogin};
 
 pub const TOKEN_ENV_VAR: &str = "SWARMCTL_TOKEN";
 /// The variables that are hidden from Compose files and from the programs that read them.
-pub const SECRET_ENV_VARS: &[&str] = &[TOKEN_ENV_VAR, "SWARMCTL_ID_TOKEN", "ACTIONS_ID_TOKEN_REQUEST_TOKEN"];
+pub const SECRET_ENV_VARS: &[&str] = &[TOKEN_ENV_VAR, ID_TOKEN_ENV_VAR, GITHUB_TOKEN_ENV_VAR];
 const NEW_TOKEN_HINT: &str = "an admin can create a reusable token: swarmctl token create NAME";
 
 /// The source of the proof that a manager exchanges for a certificate.
 #[derive(Debug, Clone)]
 pub enum TokenSource {
     Secret(AccessToken),
+    Oidc(OidcLogin),
 }
 
 /// A token, and the addresses of its cluster's managers as `HOST[:PORT]`.
@@ -34,6 +36,17 @@ pub struct TokenLogin {
 impl TokenSource {
     /// Returns `None` if the environment has no token. `has_context` is whether a context or node is selected.
     pub fn from_env(has_context: impl FnOnce() -> bool) -> Result<Option<Self>> {
+        let is_given = |name| std::env::var_os(name).is_some_and(|text| !text.is_empty());
+        if is_given(TOKEN_ENV_VAR) && is_given(OIDC_ENV_VAR) {
+            return Err(Failure::usage(format!("cannot use {TOKEN_ENV_VAR} together with {OIDC_ENV_VAR}"))
+                .cause("each has its own identity")
+                .hint("unset one of the variables"));
+        }
+        if !is_given(TOKEN_ENV_VAR)
+            && let Some(login) = OidcLogin::from_env()?
+        {
+            return Ok(Some(Self::Oidc(login)));
+        }
         let Some(text) = std::env::var_os(TOKEN_ENV_VAR) else { return Ok(None) };
         let invalid = |cause: String| {
             Failure::usage(format!("invalid {TOKEN_ENV_VAR}")).cause(cause).hint(NEW_TOKEN_HINT)
@@ -61,18 +74,21 @@ impl TokenSource {
     fn variable(&self) -> &'static str {
         match self {
             Self::Secret(_) => TOKEN_ENV_VAR,
+            Self::Oidc(_) => OIDC_ENV_VAR,
         }
     }
 
     fn root(&self) -> RootDigest {
         match self {
             Self::Secret(token) => token.root,
+            Self::Oidc(login) => login.root,
         }
     }
 
     async fn proof(&self) -> Result<Proof> {
         match self {
             Self::Secret(token) => Ok(Proof::Token(token.reveal())),
+            Self::Oidc(login) => Ok(Proof::Oidc(login.proof().await?)),
         }
     }
 

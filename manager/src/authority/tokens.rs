@@ -37,6 +37,7 @@ impl ClusterAuthority {
                 let token: AccessToken = text.parse().map_err(AdmissionError::InvalidAccessToken)?;
                 UseToken::Secret(digest_of(&token.secret))
             }
+            Proof::Oidc(proof) => return self.issue_grant(&request, self.use_oidc_rule(proof).await?).await,
         };
         let account = self.engine.command(Principal::Manager, command).await?;
         self.issue_grant(&request, account).await

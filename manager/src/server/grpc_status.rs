@@ -102,7 +102,13 @@ impl From<AdmissionError> for Status {
     fn from(error: AdmissionError) -> Self {
         let code = match &error {
             AdmissionError::Api(error) => return from_api_error(error),
+            // With UNAVAILABLE, the client would report that the manager is unreachable.
+            AdmissionError::Oidc { source: crate::oidc::OidcError::KeysUnavailable { .. }, .. } => {
+                Code::FailedPrecondition
+            }
             AdmissionError::TokenRejected
+            | AdmissionError::Oidc { .. }
+            | AdmissionError::OidcRuleNotFound(_)
             | AdmissionError::NotAMember(_)
             | AdmissionError::UnverifiedMember(_)
             | AdmissionError::ManagerTokenRequired => Code::PermissionDenied,
@@ -110,6 +116,7 @@ impl From<AdmissionError> for Status {
             AdmissionError::InvalidToken(_)
             | AdmissionError::InvalidOperatorToken(_)
             | AdmissionError::InvalidAccessToken(_)
+            | AdmissionError::InvalidIssuerCa(_)
             | AdmissionError::InvalidField { .. }
             | AdmissionError::SigningRequest(_) => Code::InvalidArgument,
             AdmissionError::Authority(_) | AdmissionError::CorruptStoredToken => Code::Internal,

@@ -7,7 +7,9 @@ use swarm_manager_core::api::{
     EventQuery, GetOperator, GetSecrets, ListOperators, ListServices, ListVolumes, QueryStart,
     RemoveOperator, SetOperatorScope,
 };
-use swarm_model::{EventPayload, ObjectKind, OperatorAccount, OperatorRole, Principal, Stack, Timestamp};
+use swarm_model::{
+    EventPayload, ObjectKind, OidcRule, OperatorAccount, OperatorRole, Principal, Stack, Timestamp,
+};
 use swarm_proto::convert::WireField;
 use swarm_proto::v1;
 use swarm_proto::v1::operators_server::Operators;
@@ -38,12 +40,28 @@ impl Operators for Operations {
         let (by, request) = split_principal(request)?;
         let (role, scope) = (parse_role(request.role)?, request.scope.map(Into::into));
         let life = Duration::from_millis(request.life_ms);
-        let (token, account) = self.authority.create_token(by, request.name, role, scope, life).await?;
+        let (token, root, account) = if let Some(mut rule) = request.oidc {
+            let root = self.authority.root_digest().await?;
+            if rule.audience.is_empty() {
+                rule.audience = format!("{}:{root}", request.name);
+            }
+            let rule =
+                OidcRule::try_from(rule).map_err(|error| Status::invalid_argument(error.to_string()))?;
+            let life = Some(life).filter(|life| !life.is_zero());
+            (
+                String::new(),
+                root,
+                self.authority.create_oidc_rule(by, request.name, role, scope, rule, life).await?,
+            )
+        } else {
+            let (token, account) = self.authority.create_token(by, request.name, role, scope, life).await?;
+            (token.reveal(), token.root, account)
+        };
         Ok(Response::new(v1::CreateTokenResponse {
-            token: token.reveal(),
+            token,
             managers: self.authority.manager_addresses(),
             operator: Some(wire_operator(&account)),
-            root_digest: token.root.to_string(),
+            root_digest: root.to_string(),
         }))
     }
 
@@ -145,6 +163,7 @@ fn wire_operator(account: &OperatorAccount) -> v1::Operator {
         token: account.token.as_ref().map(|token| v1::operator::Token {
             expires_at: token.expires_at.map_or(0, Timestamp::as_micros),
             last_used_at: token.last_used_at.map_or(0, Timestamp::as_micros),
+            oidc: token.oidc_rule().map(Into::into),
         }),
     }
 }

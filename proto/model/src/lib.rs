@@ -39,6 +39,7 @@ mod name;
 mod network;
 mod node;
 mod node_health;
+mod oidc;
 mod operator;
 mod option_syntax;
 mod placement;
@@ -119,6 +120,7 @@ pub use node::{
     RemovedNode,
 };
 pub use node_health::{FaultScope, HealthReport, NodeCheck, NodeFault};
+pub use oidc::{CiJob, OidcClaims, OidcMismatch, OidcProvider, OidcRule};
 pub use operator::{
     Actor, Invitation, OperatorAccount, OperatorKind, OperatorRegistration, OperatorRole, ParseRoleError,
     Principal, RemovedOperator, ReusableToken, TokenProof,

@@ -62,6 +62,8 @@ pub struct ReusableToken {
 pub enum TokenProof {
     /// The SHA-256 of the token's secret.
     Secret([u8; 32]),
+    /// An ID token of a CI job that the rule accepts.
+    Oidc(crate::OidcRule),
 }
 
 /// The kind of account, which its certificates record. Only an unscoped operator's certificate is valid on a manager
@@ -83,6 +85,13 @@ impl ReusableToken {
     /// Whether the token is a secret, which its creator has seen.
     pub fn is_secret(&self) -> bool {
         matches!(self.proof, TokenProof::Secret(_))
+    }
+
+    pub fn oidc_rule(&self) -> Option<&crate::OidcRule> {
+        match &self.proof {
+            TokenProof::Oidc(rule) => Some(rule),
+            TokenProof::Secret(_) => None,
+        }
     }
 }
 

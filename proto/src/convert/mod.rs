@@ -15,6 +15,7 @@ mod mode;
 mod network;
 mod node;
 mod object;
+mod oidc;
 mod port;
 mod route;
 mod session;

@@ -6,20 +6,21 @@ use clap::{Args, Subcommand};
 use swarm_model::Scope;
 use swarm_proto::v1;
 
+use super::oidc::OidcRuleArgs;
 use super::{ListArgs, OperatorRole};
 use crate::failure::{Failure, Result};
 use crate::parse;
 
 #[derive(Debug, Subcommand)]
 pub enum TokenCommand {
-    /// Create a reusable token for SWARMCTL_TOKEN, and print it
-    Create(CreateTokenArgs),
-    /// List reusable tokens
+    /// Create a reusable token for SWARMCTL_TOKEN, or an OIDC rule for SWARMCTL_OIDC, and print that value
+    Create(Box<CreateTokenArgs>),
+    /// List reusable tokens and OIDC rules
     #[command(visible_alias = "list")]
     Ls(ListArgs),
     /// Replace the scope of a token
     Update(SetScopeArgs),
-    /// Revoke reusable tokens immediately
+    /// Revoke reusable tokens and OIDC rules immediately
     #[command(visible_alias = "remove")]
     Rm {
         #[arg(required = true, value_name = "NAME")]
@@ -36,9 +37,11 @@ pub struct CreateTokenArgs {
     pub role: OperatorRole,
     #[command(flatten)]
     pub scope: ScopeArgs,
-    /// Validity period of the token, at most 3650d
-    #[arg(long, value_parser = parse::duration, value_name = "DURATION", default_value = "90d")]
-    pub ttl: Duration,
+    /// Validity period of the token, at most 3650d [default: 90d; an OIDC rule does not expire]
+    #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
+    pub ttl: Option<Duration>,
+    #[command(flatten)]
+    pub oidc: OidcRuleArgs,
 }
 
 #[derive(Debug, Args)]

@@ -37,6 +37,7 @@ mod metrics;
 mod modes;
 mod networks;
 mod node_health;
+mod oidc;
 mod operations;
 mod operators;
 mod options;

@@ -248,6 +248,9 @@ pub(crate) enum Action {
     /// Sets a reusable token's last use to the entry's time.
     RecordTokenUse {
         operator: OperatorId,
+        /// The CI job that logs in for the first time, for the audit log.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        job: Option<Box<swarm_model::CiJob>>,
     },
     RemoveOperator {
         operator: OperatorId,

@@ -257,7 +257,7 @@ impl Store {
             }
             Action::RenewOperator { operator, valid_until } => self.renew_operator(operator, valid_until),
             Action::SetOperatorScope { operator, scope } => self.set_operator_scope(operator, *scope),
-            Action::RecordTokenUse { operator } => self.record_token_use(stamp, operator),
+            Action::RecordTokenUse { operator, job: _ } => self.record_token_use(stamp, operator),
             Action::RemoveOperator { operator, by } => self.remove_operator(stamp, operator, by),
             Action::PutImage(image) => self.put_image(stamp, image),
             Action::RecordFailedBuild { .. } => Ok(StoreChange::Nothing),

@@ -157,7 +157,7 @@ enums! {
         RenewOperator { operator, valid_until },
         RemoveOperator { operator, by },
         #[since(14, "scoped operators")] SetOperatorScope { operator, scope },
-        #[since(14, "reusable tokens")] RecordTokenUse { operator },
+        #[since(14, "reusable tokens")] RecordTokenUse { operator, job },
         PutImage(image),
         #[since(9, "build failure events")] RecordFailedBuild { names, reason },
         RemoveImage { name },
@@ -454,6 +454,8 @@ structs! {
         #[since(14, "reusable tokens")] token
     }
     ReusableToken { proof, expires_at, last_used_at }
+    OidcRule { provider, issuer, issuer_ca, audience, repository_id, claims }
+    CiJob { repository, run, git_ref, user }
     Scope { stacks, hosts, images }
     RemovedOperator { name, at, by, until }
     Invitation { secret, expires_at }
@@ -505,7 +507,8 @@ enums! {
     DowntimeCause { ShutdownNotice(departure), Left, HostUnresponsive, AgentUnresponsive }
     ShutdownNotice { Restart, Shutdown, Leave }
     OperatorRole { ReadOnly, Deployer, Admin }
-    TokenProof { Secret(hash) }
+    TokenProof { Secret(hash), Oidc(rule) }
+    OidcProvider { GitHub, GitLab }
     VolumeScope { Single, PerNode }
     VolumeAccessKind {
         Export, Import, #[since(5, "volume backup")] BackUp, #[since(5, "volume restore")] Restore

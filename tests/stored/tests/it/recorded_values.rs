@@ -58,6 +58,13 @@ async fn check_token(engine: &Engine, prefix: &str) {
         (at.unwrap().since(account.created_at).as_secs() + 3600) / (24 * 3600)
     };
     assert_eq!([token.last_used_at, token.expires_at].map(days_after_creation), [0, 25]);
+    let rule = |name: &str| {
+        let account = accounts.iter().find(|account| account.name == format!("{prefix}-{name}")).unwrap();
+        account.token.as_ref().unwrap().oidc_rule().unwrap().clone()
+    };
+    let github = "https://token.actions.githubusercontent.com repository_id=7 ref=refs/tags/v*";
+    assert_eq!([rule("github").to_string(), rule("github").audience], [github, prefix]);
+    assert_eq!(rule("gitlab").to_string(), "https://gitlab.invalid project_id=8");
     assert_eq!(engine.query(GetSecrets).await.unwrap().former_roots.len(), 1);
 }
 

@@ -145,6 +145,20 @@ fn a_token_works_until_it_expires_and_rarely_writes_its_last_use() {
 }
 
 #[test]
+fn only_the_first_login_of_a_ci_job_is_audited() {
+    let mut accounts = Accounts::new();
+    accounts.run(token("ci", 1)).unwrap();
+    for (run, is_new) in [("1", true), ("1", false), ("2", true)] {
+        let [repository, run, git_ref, user] =
+            ["acme/shop", run, "refs/heads/main", "ann"].map(str::to_owned);
+        let job = is_new.then(|| Box::new(swarm_model::CiJob { repository, run, git_ref, user }));
+        let last_event = accounts.store.audit().last_event_id();
+        accounts.run(UseToken::Verified(accounts.get("ci").id, job)).unwrap();
+        assert_eq!(accounts.store.audit().last_event_id() != last_event, is_new);
+    }
+}
+
+#[test]
 fn tokens_and_invitations_cannot_stand_in_for_each_other() {
     let mut accounts = Accounts::new();
     accounts.run(token("ci", 1)).unwrap();
@@ -152,7 +166,7 @@ fn tokens_and_invitations_cannot_stand_in_for_each_other() {
     accounts.rejects(register(1), "invalid operator token");
     accounts.rejects(RenewOperator(accounts.get("ci").id), "operator");
     accounts.rejects(UseToken::Secret([2; 32]), "not valid");
-    accounts.rejects(UseToken::Verified(accounts.get("ann").id), "not valid");
+    accounts.rejects(UseToken::Verified(accounts.get("ann").id, None), "not valid");
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_model::{OperatorAccount, OperatorId, OperatorRole, ReusableToken, Scope, TokenProof};
+use swarm_model::{CiJob, OperatorAccount, OperatorId, OperatorRole, ReusableToken, Scope, TokenProof};
 
 use super::propose_account;
 use crate::admission::{Admission, AdmissionDecision, Command, CommandSubject};
@@ -47,8 +47,8 @@ impl Command for CreateToken {
 pub enum UseToken {
     /// The SHA-256 of the secret that the caller sent.
     Secret([u8; 32]),
-    /// An account whose proof the API layer has verified.
-    Verified(OperatorId),
+    /// An account whose proof the API layer has verified, and the job if the audit log does not have it yet.
+    Verified(OperatorId, Option<Box<CiJob>>),
 }
 
 impl Command for UseToken {
@@ -62,7 +62,7 @@ impl Command for UseToken {
             admission.store.operators().accounts().filter_map(|it| Some((it, it.token.as_ref()?)));
         let found = tokens.find(|(account, token)| match self {
             Self::Secret(hash) => token.proof == TokenProof::Secret(hash),
-            Self::Verified(id) => account.id == id,
+            Self::Verified(id, _) => account.id == id,
         });
         let denied = |reason: &str| {
             ApiError::Denied(format!("{reason}; an admin can create a new one with `swarmctl token create`"))
@@ -72,9 +72,14 @@ impl Command for UseToken {
             return Err(denied(&format!("the token {} has expired", account.name)));
         }
         let subject = CommandSubject::Operator(account.id);
-        if token.last_used_at.is_some_and(|at| admission.now < at + ReusableToken::LAST_USE_PRECISION) {
+        let job = match self {
+            Self::Secret(_) => None,
+            Self::Verified(_, job) => job,
+        };
+        let is_recent = |at| admission.now < at + ReusableToken::LAST_USE_PRECISION;
+        if job.is_none() && token.last_used_at.is_some_and(is_recent) {
             return Ok(AdmissionDecision::AlreadyDone(subject));
         }
-        Ok(AdmissionDecision::propose_one(Action::RecordTokenUse { operator: account.id }, subject))
+        Ok(AdmissionDecision::propose_one(Action::RecordTokenUse { operator: account.id, job }, subject))
     }
 }

@@ -72,7 +72,7 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
         | Action::RecordAlertDelivery { .. }
         | Action::RecordAcmeAccount { .. }
         | Action::RemoveCertificate { .. }
-        | Action::RecordTokenUse { .. }
+        | Action::RecordTokenUse { job: None, .. }
         | Action::RenewOperator { .. } => None,
 
         Action::CreateCluster(new) => new_change_record(ObjectKind::Cluster, "create", new.id, "", None),
@@ -175,6 +175,10 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
         Action::SetOperatorScope { operator: id, scope } => {
             let detail = Some(Detail::Message(short(&format!("limited to {scope}"))));
             operator("update", id).map(|record| ChangeRecord { detail, ..record })
+        }
+        Action::RecordTokenUse { operator: id, job: Some(job) } => {
+            let detail = Some(Detail::Message(job.to_string()));
+            operator("login", id).map(|record| ChangeRecord { detail, ..record })
         }
         Action::RegisterOperator { operator: id, .. } => operator("enrol", id),
         Action::RemoveOperator { operator: id, .. } => operator("remove", id),
