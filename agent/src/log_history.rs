@@ -30,7 +30,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use swarm_model::{Assignment, Stack, TaskId};
+use swarm_model::{Assignment, Preview, Stack, TaskId};
 use swarm_runtime::logs::file_path;
 
 use live_file::{Format, LiveFile, ROTATED_ACCESS_LOG};
@@ -81,7 +81,7 @@ pub struct LiveTask {
     pub stack: Option<String>,
     pub slot: u32,
     pub log_directory: PathBuf,
-    /// Whether the output enters the history. It is false for the logging driver `none`.
+    /// Whether the output enters the history. It is false for the logging driver `none`, and in a preview.
     pub is_archived: bool,
 }
 
@@ -94,7 +94,8 @@ impl LiveTask {
             stack: assignment.service_labels.get(Stack::LABEL).cloned(),
             slot: assignment.slot,
             log_directory,
-            is_archived: driver.is_none_or(|driver| driver.name != "none"),
+            is_archived: driver.is_none_or(|driver| driver.name != "none")
+                && !assignment.service_labels.contains_key(Preview::LABEL),
         }
     }
 

@@ -16,6 +16,7 @@ mod indexes;
 mod networks;
 mod operators;
 mod placement_groups;
+mod previews;
 mod proxy_nodes;
 mod routes;
 mod service_record;

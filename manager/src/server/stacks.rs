@@ -1,10 +1,11 @@
 //! The `Stacks` gRPC service.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use swarm_manager_core::api::{
-    ChangeAction, ClientIntent, CreateFile, DeployStack, DeploymentView, GetStack, ListStacks, RemoveStack,
-    RollbackStack, StackChange, StackSpec, StackView,
+    ChangeAction, ClientIntent, CreateFile, DeployStack, DeploymentView, GetStack, ListStacks,
+    PreviewRequest, RemoveStack, RollbackStack, StackChange, StackSpec, StackView,
 };
 use swarm_model::{
     BackupSchedule, FieldChange, FieldValue, FileKind, RevisionOutcome, Stack, StackRevision, legacy_text,
@@ -27,7 +28,7 @@ impl Stacks for Operations {
         let wire = request
             .spec
             .ok_or_else(|| Status::invalid_argument("invalid request: the stack specification is missing"))?;
-        let v1::StackSpec { name, services, networks, volumes, files, backups, preview: _ } = wire;
+        let v1::StackSpec { name, services, networks, volumes, files, backups, preview } = wire;
         let schedule = |(volume, it): (String, v1::BackupSchedule)| it.try_into().map(|it| (volume, it));
         let backups: BTreeMap<String, BackupSchedule> =
             backups.into_iter().map(schedule).collect::<Result<_, _>>().map_err(from_convert_error)?;
@@ -62,6 +63,11 @@ impl Stacks for Operations {
                 is_draft: request.dry_run && request.list_image_volumes,
                 unmount_volumes: request.unmount_volumes.into_iter().collect(),
             },
+            preview: preview.map(|v1::PreviewSpec { of, name, ttl_ms }| PreviewRequest {
+                of,
+                name,
+                ttl: Duration::from_millis(ttl_ms),
+            }),
         };
         let refresh = if request.ask_registries { QueryRegistry::Yes } else { QueryRegistry::No };
         let (view, images) = self.deploy_stack(by, deploy, lookup_modes, refresh).await?;
@@ -172,7 +178,11 @@ fn wire_stack(view: &StackView) -> v1::Stack {
         failed_service: Some(
             legacy_text::failed_service(&stack.status.message).unwrap_or_default().to_owned(),
         ),
-        preview: None,
+        preview: stack.preview.clone().map(|it| v1::Preview {
+            of: it.of,
+            name: it.name,
+            expires_at: it.expires_at.as_micros(),
+        }),
         revisions: stack.revisions.iter().map(|(number, it)| wire_revision(stack, *number, it)).collect(),
     }
 }

@@ -18,8 +18,7 @@ pub struct Preview {
 impl Preview {
     /// The first state format that stores previews.
     pub const FORMAT: u32 = 14;
-    /// Marks the services and volumes of a preview. The value is the preview's name. Nodes keep no log history and no
-    /// access log for such a service, and the volumes are deleted with the preview.
+    /// Marks a preview's services, for which nodes keep no log history and no access log. The value is the preview's name.
     pub const LABEL: &str = "swarm.preview";
     pub const MAX_TTL: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 

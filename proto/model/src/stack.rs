@@ -6,8 +6,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Actor, ChangeDetail, FileKey, MAX_CHANGE_BYTES, NetworkSpec, RevisionOutcome, ServiceSpec, StackChange,
-    Timestamp, VolumeScope, shorten,
+    Actor, ChangeDetail, FileKey, MAX_CHANGE_BYTES, NetworkSpec, Preview, RevisionOutcome, ServiceSpec,
+    StackChange, Timestamp, VolumeScope, shorten,
 };
 
 /// A stack's replicated state. The objects that belong to a stack have the label [`Stack::LABEL`].
@@ -25,6 +25,8 @@ pub struct Stack {
     /// The last revision in which all services ran. The stack rolls back to it if a service fails.
     pub proven: Option<u64>,
     pub status: StackStatus,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub preview: Option<Preview>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

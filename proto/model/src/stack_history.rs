@@ -88,6 +88,7 @@ mod tests {
             revisions: (1..=4).map(revision).collect(),
             proven,
             status: StackStatus { state, since: Timestamp::ZERO, keep_failed: false, message },
+            preview: None,
         }
     }
 

@@ -110,6 +110,7 @@ impl World {
             keep_services: Vec::new(),
             backups: None,
             client: swarm_manager_core::api::ClientIntent::default(),
+            preview: None,
             keep_failed: false,
         }
     }

@@ -3,6 +3,7 @@
 //! A deployment is admitted part by part (see [`trial`]) and becomes one Raft log entry.
 
 mod older_client;
+mod preview;
 mod rollback;
 mod rollback_target;
 mod service_diff;
@@ -24,6 +25,7 @@ use crate::store::{Store, stack_of};
 use crate::views::{ApiError, ChangeAction, DeploymentView, ResourceKind, StackChange, lookup};
 
 pub use older_client::check_client_format;
+pub use preview::PreviewRequest;
 pub use rollback::RollbackStack;
 use trial::{DeploymentBuilder, FinishOptions};
 
@@ -60,6 +62,7 @@ pub struct DeployStack {
     /// The backup schedules of the spec's volumes, by volume name. `None` leaves all schedules unchanged.
     pub backups: Option<BTreeMap<String, BackupSchedule>>,
     pub client: ClientIntent,
+    pub preview: Option<PreviewRequest>,
 }
 
 /// The options that the deploying client supports, and the changes to data that its user accepts.
@@ -87,10 +90,10 @@ impl Command for DeployStack {
         admission.require_cluster()?;
         validate_stack_spec(&self.spec)?;
         admission.check_stack_version(&self.spec.name, self.version)?;
+        let preview = preview::admit(admission, &mut self)?;
         older_client::check(admission.store, &self)?;
         let kept_mounts = data_rule::deployment::protect_data(admission, &mut self)?;
-        let Self { spec, dry_run, keep_removed, keep_services, keep_failed, backups, version: _, client: _ } =
-            self;
+        let Self { spec, dry_run, keep_removed, keep_services, keep_failed, backups, .. } = self;
         if admission.store.stack(&spec.name).is_none() && admission.store.stacks().len() >= MAX_STACKS {
             let limit = MAX_STACKS as u64;
             return Err(ApiError::TooLarge { subject: "the number of stacks", size: limit + 1, limit });
@@ -124,11 +127,17 @@ impl Command for DeployStack {
         }
         let files = trial.with_kept_files(files);
         let revision = StackRevision { services, networks, volumes, files, ..trial.new_revision() };
-        trial.finish(FinishOptions { dry_run, keep_failed, ..FinishOptions::for_deployment(revision) })
+        trial.finish(FinishOptions {
+            dry_run,
+            keep_failed,
+            preview,
+            ..FinishOptions::for_deployment(revision)
+        })
     }
 }
 
 /// Removes a stack and stops its services. The leader removes its networks, secrets and configs once they are unused.
+/// A preview always loses its volumes and images too.
 #[derive(Debug, Clone)]
 pub struct RemoveStack {
     pub name: String,
@@ -143,7 +152,9 @@ impl Command for RemoveStack {
         let stack = Arc::clone(lookup::stack(admission.store, &self.name)?);
         let mut trial = DeploymentBuilder::new(admission, self.name);
         trial.remove_services(&[], |_| false)?;
-        if self.remove_volumes {
+        if stack.preview.is_some() {
+            trial.remove_preview_objects();
+        } else if self.remove_volumes {
             trial.remove_volumes()?;
         }
         trial.report_remaining_objects();

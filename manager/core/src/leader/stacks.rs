@@ -15,6 +15,7 @@ use super::timers::{Timer, Timers};
 use crate::admission::AnyCommand;
 use crate::admission::file::RemoveFile;
 use crate::admission::network::RemoveNetwork;
+use crate::admission::stack::RemoveStack;
 use crate::observed::ObservedState;
 use crate::orchestrator::{
     StatusReason, TaskRun, adds_slots, crash_reason, format_duration, has_autoscaled_minimum, is_of_update,
@@ -39,7 +40,7 @@ pub(crate) enum StackStep {
         stack: Arc<Stack>,
         failure_reason: String,
     },
-    /// Removes an unused network, secret or config that a stack left behind.
+    /// Removes an expired preview, or an unused network, secret or config that a stack left behind.
     Remove(AnyCommand),
 }
 
@@ -78,6 +79,12 @@ impl StackMonitor {
         let mut steps = Vec::new();
         let mut needs_polling = false;
         for stack in store.stacks() {
+            if is_preview_due(stack, store, now) {
+                needs_polling = true;
+                let remove = RemoveStack { name: stack.name.clone(), remove_volumes: true };
+                steps.push(StackStep::Remove(remove.into()));
+                continue;
+            }
             needs_polling |= match stack.status.state {
                 StackState::Deploying | StackState::RollingBack => true,
                 StackState::Removing => {
@@ -101,10 +108,12 @@ impl StackMonitor {
             let remove = RemoveFile { kind: file.kind, file: file.id.to_string() };
             steps.push(StackStep::Remove(remove.into()));
         }
-        if needs_polling {
-            // A check may iterate over all tasks, so the interval grows with their number.
-            let interval = POLL_INTERVAL.max(Duration::from_micros(10 * store.task_count() as u64));
-            timers.set(Timer::Stacks, Some(now + interval));
+        // A check may iterate over all tasks, so the interval grows with their number.
+        let interval = POLL_INTERVAL.max(Duration::from_micros(10 * store.task_count() as u64));
+        let expiries = store.stacks().filter_map(|stack| Some(stack.preview.as_ref()?.expires_at));
+        let next = expiries.filter(|at| *at > now).chain(needs_polling.then_some(now + interval)).min();
+        if next.is_some() {
+            timers.set(Timer::Stacks, next);
         }
         steps
     }
@@ -421,6 +430,17 @@ fn failure_reason(outcome: &Outcome) -> String {
         ("", None) => "the task exited".to_owned(),
         (reason, _) => reason.to_owned(),
     }
+}
+
+/// Whether a preview has expired, or is being removed and still has objects.
+fn is_preview_due(stack: &Stack, store: &Store, now: Timestamp) -> bool {
+    stack.preview.as_ref().is_some_and(|preview| match stack.status.state {
+        StackState::Removing => {
+            store.owned_objects(&stack.name).next().is_some()
+                || store.unused_images_of(&stack.name).next().is_some()
+        }
+        _ => preview.expires_at <= now,
+    })
 }
 
 /// Whether a removed stack has nothing left except objects that other services use.

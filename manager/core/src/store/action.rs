@@ -403,6 +403,11 @@ pub(crate) enum Action {
         version: u64,
         status: StackStatus,
     },
+    /// Sets a preview's expiry after a deployment that changed nothing else.
+    RenewPreview {
+        stack: String,
+        expires_at: Timestamp,
+    },
     /// Deletes the record of a removed stack once none of its objects is left.
     ForgetStack {
         stack: String,
@@ -441,6 +446,9 @@ pub(crate) struct StackDeployment {
     pub status: StackStatus,
     /// The deployment's actions, in execution order.
     pub parts: Vec<Action>,
+    /// Makes the stack a preview, or renews it. `None` leaves the stack as it is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub preview: Option<swarm_model::Preview>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

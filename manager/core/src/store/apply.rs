@@ -307,6 +307,7 @@ impl Store {
             Action::SetStackStatus { stack, version, status } => {
                 self.set_stack_status(stack, version, status)
             }
+            Action::RenewPreview { stack, expires_at } => self.renew_preview(&stack, expires_at),
             Action::ForgetStack { stack } => self.forget_stack(stack),
         }
     }

@@ -190,6 +190,7 @@ enums! {
         #[since(8, "network create")] RemoveNetwork { network },
         #[since(9, "stack deploy")] DeployStack(deployment),
         #[since(9, "stack deploy")] SetStackStatus { stack, version, status },
+        #[since(14, "--preview")] RenewPreview { stack, expires_at },
         #[since(9, "stack deploy")] ForgetStack { stack }
     }
 }
@@ -537,7 +538,8 @@ structs! {
 
 // Stacks.
 structs! {
-    Stack { name, version, created_at, updated_at, revision, revisions, proven, status }
+    Stack { name, version, created_at, updated_at, revision, revisions, proven, status, #[since(14, "--preview")] preview }
+    Preview { of, name, expires_at }
     StackRevision {
         at, by, summary, rollback_to, services, networks, volumes, files,
         #[since(14, "outcomes in stack history")] outcome,
@@ -548,7 +550,7 @@ structs! {
     StackStatus { state, since, keep_failed, message }
     StackDeployment {
         #[since(13, "a name that Docker Swarm does not accept", needs_newer_name_rule)] stack,
-        base, revision, status, parts
+        base, revision, status, parts, #[since(14, "--preview")] preview
     }
     VolumeSpec { name, labels, scope, warm_copies, #[since(14, "volumes backed by a host path")] host_path }
 }

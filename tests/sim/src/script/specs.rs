@@ -76,6 +76,7 @@ pub fn deploy_request(spec: &StackSpec) -> DeployStack {
         backups: None,
         keep_failed: false,
         client: ClientIntent::default(),
+        preview: None,
     }
 }
 

@@ -24,6 +24,7 @@ mod one_shots;
 mod outcomes;
 mod overview;
 mod placement_groups;
+mod previews;
 mod proxy_nodes;
 mod recovery;
 mod replay;

@@ -58,6 +58,7 @@ pub(super) struct FinishOptions {
     pub revision: Option<StackRevision>,
     /// The reason for an automatic rollback.
     pub failure: Option<String>,
+    pub preview: Option<swarm_model::Preview>,
 }
 
 impl FinishOptions {
@@ -111,7 +112,7 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
     }
 
     pub fn finish(mut self, options: FinishOptions) -> Result<AdmissionDecision, ApiError> {
-        let FinishOptions { dry_run, keep_failed, revision, failure } = options;
+        let FinishOptions { dry_run, keep_failed, revision, failure, preview } = options;
         // A stack removal needs no unmount warnings, because `swarmctl down` itself lists the kept volumes.
         if revision.is_some() {
             self.warnings.extend(self.unmount_warnings());
@@ -137,7 +138,7 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
         let is_done =
             exists && !is_repaired && self.changes.is_empty() && self.is_empty() && revision.is_some();
         if dry_run || is_done && failure.is_none() {
-            return Ok(AdmissionDecision::AlreadyDone(self.into_subject()));
+            return Ok(self.without_changes(preview.filter(|_| !dry_run)));
         }
         let state = match (&revision, &failure) {
             (None, _) => StackState::Removing,
@@ -154,7 +155,8 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
         if state == StackState::RollingBack || revision.as_ref().is_some_and(|it| it.rollback_to.is_some()) {
             parts.iter_mut().for_each(canary::skip_canary_steps);
         }
-        let deployment = StackDeployment { stack, base, revision: revision.map(Arc::new), status, parts };
+        let deployment =
+            StackDeployment { stack, base, revision: revision.map(Arc::new), status, parts, preview };
         let size = rmp_serde::to_vec_named(&deployment).map_or(u64::MAX, |bytes| bytes.len() as u64);
         if size > MAX_DEPLOYMENT_BYTES {
             let subject = "the total size in bytes of the stack deployment";
@@ -166,6 +168,18 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
             claims,
             subject: CommandSubject::Deployment { stack: self.stack, changes, warnings },
         }))
+    }
+
+    /// Ends a deployment that changes no object. It still renews a preview.
+    fn without_changes(self, preview: Option<swarm_model::Preview>) -> AdmissionDecision {
+        let stack = self.stack.clone();
+        match preview {
+            Some(swarm_model::Preview { expires_at, .. }) => AdmissionDecision::propose_one(
+                Action::RenewPreview { stack, expires_at },
+                self.into_subject(),
+            ),
+            None => AdmissionDecision::AlreadyDone(self.into_subject()),
+        }
     }
 
     /// Whether the stack failed and a service rolled back by itself. Deploying what runs now then needs a revision of its

@@ -23,7 +23,7 @@ impl Store {
     }
 
     fn apply_deployment_actions(&mut self, stamp: EntryStamp, deployment: StackDeployment) -> Result {
-        let StackDeployment { stack: name, base, revision, status, parts } = deployment;
+        let StackDeployment { stack: name, base, revision, status, parts, preview } = deployment;
         let current = self.stack(&name).map_or(0, |stack| stack.version);
         check_version(base, current)?;
         self.refresh_rollback_revision(&name);
@@ -55,10 +55,12 @@ impl Store {
                 revisions: [].into(),
                 proven: None,
                 status: status.clone(),
+                preview: None,
             },
             |stack| Stack::clone(stack),
         );
         (stack.version, stack.updated_at, stack.status) = (stamp.index, stamp.at, status);
+        stack.preview = preview.or(stack.preview);
         match revision {
             Some(revision) => {
                 stack.revision += 1;
@@ -174,6 +176,13 @@ impl Store {
             StackState::Deploying | StackState::Failed | StackState::RollingBack | StackState::Removing => {}
         }
         stack.status = status;
+        Ok(StoreChange::Stack(Vec::new()))
+    }
+
+    pub(super) fn renew_preview(&mut self, name: &String, expires_at: Timestamp) -> Result {
+        let stack = self.tables.stacks.get_mut(name).filter(|it| it.status.state != StackState::Removing);
+        let preview = stack.and_then(|stack| Arc::make_mut(stack).preview.as_mut());
+        preview.ok_or(ApplyError::NotFound("preview"))?.expires_at = expires_at;
         Ok(StoreChange::Stack(Vec::new()))
     }
 

@@ -59,6 +59,7 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
         | Action::ForgetTask { .. }
         | Action::ForgetService { .. }
         | Action::ForgetStack { .. }
+        | Action::RenewPreview { .. }
         | Action::ForgetCopy { .. }
         | Action::RecordCopy { .. }
         | Action::AddCopy { .. }
