@@ -36,6 +36,7 @@ mod durable_directories;
 pub use engine::{RESUME_FREE_BYTES, is_implausible};
 pub use manager::{BootstrapOptions, Manager, ManagerConfig, ManagerError, move_stale_state_aside};
 pub use operations::TaskConnection;
+pub use operations::permissions::{PERMISSIONS, Scoping};
 pub use peer_probe::ManagerSurvey;
 pub use swarm_manager_core::api::LocalManagerState;
 

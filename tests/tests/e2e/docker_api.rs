@@ -8,6 +8,7 @@ mod files;
 mod images;
 mod live_changes;
 mod run_options;
+mod scopes;
 mod swarm_objects;
 mod swarm_specs;
 
