@@ -127,6 +127,7 @@ impl Entry<ServiceId, Option<Arc<model::RoutedService>>> for wire::RoutedService
             auth_backends: read(self.auth_backends)?,
             name: self.service_name,
             can_sleep: self.can_sleep,
+            is_unlogged: self.is_unlogged,
         };
         let is_present = !(row.routes.is_empty() && row.auth_backends.is_empty());
         Ok((read(self.service_id)?, is_present.then(|| Arc::new(row))))
@@ -145,6 +146,7 @@ impl Entry<ServiceId, Option<Arc<model::RoutedService>>> for wire::RoutedService
             auth_backends: row.auth_backends.to_wire(),
             service_name: row.name.clone(),
             can_sleep: row.can_sleep,
+            is_unlogged: row.is_unlogged,
         }
     }
 }

@@ -232,7 +232,7 @@ impl Drop for RequestRecord {
                 route.meter.end_request(thread, revision, now);
             }
         }
-        if self.is_logged {
+        if self.is_logged && self.route.as_ref().is_none_or(|route| !route.spec.is_unlogged) {
             self.log(duration);
         }
         self.client.progress_counter.fetch_add(1, Relaxed);

@@ -63,6 +63,7 @@ pub(super) fn service_row(service: &Service, store: &Store, tasks: &BackendSourc
         routes.push(if is_reachable { backends(route) } else { (route.clone(), Vec::new()) });
     }
     RoutedService {
+        is_unlogged: service.spec.labels.contains_key(swarm_model::Preview::LABEL),
         canary: canary_weight(service, new_tasks).or_else(|| promotion::promotion_weight(service, store)),
         password_files: password_files(routes.iter().map(|(route, _)| route), store),
         auth_backends: auth_backends(service, tasks, store, all.observed),

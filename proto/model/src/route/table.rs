@@ -32,6 +32,8 @@ pub struct RoutedService {
     pub auth_backends: BTreeMap<String, Vec<RouteBackend>>,
     /// Whether the service sleeps while idle, so that the proxies must report [`crate::AgentMessage::Demand`].
     pub can_sleep: bool,
+    /// Whether the requests stay out of the access log, as those of a preview do.
+    pub is_unlogged: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -19,6 +19,7 @@ pub(super) fn to_proxy_table(id: u64, routes: &RouteTable) -> protocol::Table {
                 strip_path: route.strip_path,
                 h2c: route.h2c,
                 can_sleep: row.can_sleep,
+                is_unlogged: row.is_unlogged,
                 timeout_ms: u64::try_from(route.timeout.as_millis()).unwrap_or(u64::MAX),
                 max_body_bytes: route.max_body_bytes,
                 backends: to_proxy_backends(backends),
