@@ -59,6 +59,7 @@ pub const COMMANDS: &[(&str, &str)] = &[
     ("system df", ""),
     ("task inspect", "web.1 job.1"),
     ("task ls", ""),
+    ("token ls", ""),
     ("top", "web.1"),
     ("version", ""),
     ("volume backups", ""),

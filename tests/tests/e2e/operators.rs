@@ -1,5 +1,7 @@
 //! Tests operators on a machine without `swarmd`: contexts, roles and the audit trail.
 
+mod tokens;
+
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
@@ -133,7 +135,7 @@ fn remote_operators_are_limited_to_their_role() {
     cluster.finish();
 }
 
-/// The removal of alice revokes her unused tokens, and lists her operators and backup schedules.
+/// The removal of alice revokes her unused and reusable tokens, and lists her operators and schedules.
 fn check_grants_after_removal(cluster: &Cluster, alice: &Laptop, manager: &str) {
     let spare = alice.ok("cluster operator-token -q --name spare");
     let of_root = token(cluster, "kept", "admin", &[]);
@@ -141,9 +143,17 @@ fn check_grants_after_removal(cluster: &Cluster, alice: &Laptop, manager: &str) 
     std::fs::create_dir(&nas).expect("a directory");
     alice.ok("service create --name db --mount source=data,target=/data demo:1");
     alice.ok(&["volume", "backup", "data", "--to", &nas, "--every", "1h"]);
+    alice.ok("token create ci");
+    alice.ok("service create --detach --name nightly --mode replicated-job --schedule '0 3 29 2 *' demo:1");
     let removal = cluster.ctl("cluster operator rm alice spare");
     assert_eq!((removal.code, removal.stdout.as_str()), (0, "alice\nspare\n"), "{removal:?}");
-    for grant in ["unused token spare", "operator rita", "scheduled backups of volume data"] {
+    for grant in [
+        "unused token spare",
+        "operator rita",
+        "scheduled backups of volume data",
+        "reusable token ci",
+        "scheduled job nightly",
+    ] {
         removal.assert_stderr(grant);
     }
     let laptop = Laptop::new(cluster, "later");

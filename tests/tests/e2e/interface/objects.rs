@@ -169,6 +169,7 @@ fn create_contexts(cluster: &Cluster) {
     }
     run_ok(cluster, "cluster operator rm revoked");
     run_ok(cluster, "cluster operator-token -q --name invited");
+    run_ok(cluster, "token create ci --stack shop --route-host shop.test --image registry.invalid/shop");
     // A context for a socket, as `swarmd dev` writes it.
     let entry = serde_json::json!({ "endpoint": format!("unix://{}", cluster.socket(1).display()) });
     fs::write(cluster.directory().join("home/swarmctl/contexts/socket.json"), entry.to_string()).unwrap();
