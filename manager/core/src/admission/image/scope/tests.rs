@@ -29,7 +29,14 @@ fn stack(name: &str) -> Action {
         message: String::new(),
     };
     let (stack, revision) = (name.to_owned(), Some(Arc::default()));
-    Action::DeployStack(Box::new(StackDeployment { stack, base: 0, revision, status, parts: Vec::new() }))
+    Action::DeployStack(Box::new(StackDeployment {
+        stack,
+        base: 0,
+        revision,
+        status,
+        parts: Vec::new(),
+        preview: None,
+    }))
 }
 
 fn image((name, stack): (&str, Option<&str>)) -> Action {
