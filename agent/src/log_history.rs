@@ -30,7 +30,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use swarm_model::{Assignment, Preview, Stack, TaskId};
+use swarm_model::{Assignment, Preview, Scope, TaskId};
 use swarm_runtime::logs::file_path;
 
 use live_file::{Format, LiveFile, ROTATED_ACCESS_LOG};
@@ -91,7 +91,7 @@ impl LiveTask {
         Self {
             id: assignment.task,
             service: assignment.service_name.clone(),
-            stack: assignment.service_labels.get(Stack::LABEL).cloned(),
+            stack: Scope::owner(&assignment.service_labels).map(str::to_owned),
             slot: assignment.slot,
             log_directory,
             is_archived: driver.is_none_or(|driver| driver.name != "none")

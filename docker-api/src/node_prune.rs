@@ -51,6 +51,10 @@ async fn prune_node(cluster: &Cluster, request: v1::PruneNode) -> NodeResult {
     let to_error = |status: Status| match status.code() {
         // The node is not connected.
         Code::FailedPrecondition => NodePruneError::Skipped(status.message().to_owned()),
+        // A scoped caller prunes its own objects, and leaves the caches that all stacks share.
+        _ if status.metadata().contains_key(swarm_proto::SCOPED_TRAILER) => {
+            NodePruneError::Skipped(status.message().to_owned())
+        }
         _ => NodePruneError::Failed(status),
     };
     let begin = v1::BeginTaskStream { task: String::new(), what: Some(What::PruneNode(request)) };

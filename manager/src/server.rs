@@ -27,6 +27,7 @@ mod routes;
 mod services;
 mod sessions;
 mod stacks;
+mod stream_scope;
 mod task_streams;
 mod tasks;
 mod traffic;

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use swarm_manager_core::api::ApiError;
-use swarm_model::{NodeId, TaskId};
+use swarm_model::{NodeId, Principal, TaskId};
 use swarm_proto::v1;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
@@ -30,6 +30,7 @@ const MAX_QUEUED_BATCHES: usize = 4;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogRequest {
+    pub by: Principal,
     pub target: LogTarget,
     pub follow: bool,
     /// The number of final lines per task. `None` means all stored lines.

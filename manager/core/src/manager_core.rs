@@ -11,6 +11,7 @@ mod own_proposals;
 mod pending_proposals;
 mod reads;
 mod requests;
+mod scoped_reads;
 mod sessions;
 mod shell_notices;
 
@@ -33,6 +34,7 @@ pub use inspection::AppliedState;
 use pending_proposals::PendingWrites;
 use reads::PendingReads;
 use requests::Inbox;
+use scoped_reads::ScopeCache;
 
 /// The state machine of a manager. See [`crate::interface`].
 pub struct ManagerCore {
@@ -56,6 +58,7 @@ pub struct ManagerCore {
     change_tracker: ChangeTracker,
     /// The cached cluster overview, which exists only while clients request it.
     overview: Option<Box<OverviewCache>>,
+    scope_cache: ScopeCache,
     checkpoints: Checkpoints,
     /// Whether the manager has stopped permanently, because the disk failed or the log cannot be decoded.
     stopped: bool,
@@ -109,6 +112,7 @@ impl ManagerCore {
             sent_event_id: None,
             change_tracker: ChangeTracker::default(),
             overview: None,
+            scope_cache: ScopeCache::default(),
             checkpoints,
             stopped: false,
             now,
@@ -236,9 +240,11 @@ impl ManagerCore {
 
     fn publish_changes(&mut self, effects: &mut Vec<Effect>) {
         let (mut changes, changed) = self.change_tracker.take_changes();
-        self.overview.take_if(|overview| overview.is_expired(self.now) || self.leader.is_none());
-        if let Some(overview) = &mut self.overview {
-            overview.invalidate(&changed, &changes, &self.store);
+        for overview in self.scope_cache.overviews(self.now).chain([&mut self.overview]) {
+            overview.take_if(|overview| overview.is_expired(self.now) || self.leader.is_none());
+            if let Some(overview) = overview {
+                overview.invalidate(&changed, &changes, &self.store);
+            }
         }
         if let Some(leader) = &self.leader {
             let view = leader.view(&self.store, &self.raft_status, self.config.raft_id);

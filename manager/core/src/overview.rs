@@ -37,6 +37,7 @@ use swarm_model::{NodeId, Resources, ServiceId, Timestamp};
 
 use crate::store::Store;
 use crate::views::{Change, LeaderView, ObjectId};
+pub(crate) use certificates::FOREIGN_SECRET_FAILURE;
 use problems::ProblemSet;
 use recent_changes::RecentChanges;
 pub(crate) use route_auth::auth_failure;
@@ -175,7 +176,8 @@ impl OverviewCache {
             key(a).cmp(&key(b))
         });
         let mut overview = ClusterOverview {
-            headline: headline::summarize_problems(&problems.list),
+            headline: headline::summarize_problems(&problems.list)
+                + if problems.list.is_empty() && view.store.is_limited() { " in your stacks" } else { "" },
             detail: String::new(),
             largest_free_resources: largest_free_resources(&nodes),
             problems: problems.list,

@@ -5,9 +5,11 @@ mod leader_view;
 pub(crate) mod lookup;
 mod metrics_endpoint;
 mod objects;
+mod scoped_changes;
 pub(crate) mod wording;
 
 pub use error::{ApiError, ResourceKind};
 pub(crate) use leader_view::LeaderView;
 pub(crate) use metrics_endpoint::MetricsEndpoint;
 pub use objects::*;
+pub use scoped_changes::ScopedChanges;

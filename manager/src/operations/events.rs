@@ -26,7 +26,8 @@ impl Operations {
         mut first: EventQuery,
         follow: bool,
     ) -> Result<mpsc::Receiver<Result<EventView, OperationError>>, OperationError> {
-        let reader = EventReader { engine: self.engine.clone(), kinds: first.kinds.clone(), follow };
+        let reader =
+            EventReader { engine: self.engine.clone(), by: by.clone(), kinds: first.kinds.clone(), follow };
         // If the query finds nothing, the stream continues after the newest event that existed before the query.
         let mut last = reader.engine.last_audit_event().borrow().unwrap_or(EventId::START);
         if let QueryStart::Event(after) = first.start {
@@ -57,6 +58,7 @@ impl Operations {
 
 struct EventReader {
     engine: Engine,
+    by: Principal,
     kinds: Vec<ObjectKind>,
     follow: bool,
 }
@@ -94,7 +96,7 @@ impl EventReader {
             let query =
                 EventQuery { start: QueryStart::Event(last), kinds: self.kinds.clone(), limit: PAGE_SIZE };
             let newest = (*last_audit_event.borrow()).unwrap_or(last);
-            page = match self.engine.query(query).await {
+            page = match self.engine.query_as(&self.by, query).await {
                 Ok(page) => page,
                 Err(error) => {
                     let _ = sender.send_timeout(Err(error.into()), SEND_TIMEOUT).await;
@@ -102,7 +104,7 @@ impl EventReader {
                 }
             };
             if page.is_empty() {
-                // None of the new events matches the requested kinds, so later queries can skip them.
+                // None of the new events is visible and of a requested kind, so later queries can skip them.
                 last = last.max(newest);
             }
         }

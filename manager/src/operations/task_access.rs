@@ -40,7 +40,7 @@ impl Operations {
         let TaskAccessRequest { task: target, selector, allows_ended, audit_entry, stream_id, manager } =
             request;
         let found = loop {
-            match self.find_running_task(&target, selector, allows_ended).await {
+            match self.find_running_task(&by, &target, selector, allows_ended).await {
                 // A new leader learns which tasks are running only when the agents connect.
                 Err(OperationError::Api(ApiError::FailedPrecondition(_))) if self.engine.awaits_agents() => {
                     tokio::time::sleep(AGENT_POLL_INTERVAL).await;
@@ -99,14 +99,15 @@ impl Operations {
 
     async fn find_running_task(
         &self,
+        by: &Principal,
         target: &str,
         choose: TaskSelector,
         allows_ended: bool,
     ) -> Result<TaskView, OperationError> {
-        let named = match self.engine.query(GetTask(target.to_owned())).await {
+        let named = match self.engine.query_as(by, GetTask(target.to_owned())).await {
             Ok(task) => task,
             Err(unknown @ ApiError::NotFound { .. }) => {
-                return match self.tasks_of(target).await {
+                return match self.tasks_of(by, target).await {
                     Err(ApiError::NotFound { .. }) if target.contains('.') => Err(unknown.into()),
                     tasks => Ok(choose(target, tasks?)?),
                 };
@@ -121,12 +122,12 @@ impl Operations {
         if !target.contains('.') {
             return Err(not_running_error(target, Some(&named)).into());
         }
-        let mut tasks = self.tasks_of(&named.task.service.to_string()).await?;
+        let mut tasks = self.tasks_of(by, &named.task.service.to_string()).await?;
         tasks.retain(|task| task.task.slot == named.task.slot);
         Ok(choose(target, tasks)?)
     }
 
-    async fn tasks_of(&self, service: &str) -> Result<Vec<TaskView>, ApiError> {
-        self.engine.query(ListTasks { service: Some(service.to_owned()), node: None }).await
+    async fn tasks_of(&self, by: &Principal, service: &str) -> Result<Vec<TaskView>, ApiError> {
+        self.engine.query_as(by, ListTasks { service: Some(service.to_owned()), node: None }).await
     }
 }

@@ -3,10 +3,11 @@
 
 mod unsent;
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_manager_core::api::{ApiError, Change, TakeSnapshot, WatchSnapshot};
+use swarm_manager_core::api::{ApiError, Change, ListNodes, ScopedChanges, TakeSnapshot, WatchSnapshot};
 use swarm_manager_core::interface::{Leadership, Publication};
 use swarm_model::{Principal, ServiceId};
 use tokio::sync::{OwnedSemaphorePermit, broadcast, mpsc};
@@ -46,8 +47,16 @@ impl Operations {
         let service = filter.service.map(|service| service.to_string());
         let start = self.query(by, TakeSnapshot { service, include_tasks: filter.tasks }).await?;
         let (outgoing, receiver) = mpsc::channel(MAX_QUEUED_CHANGES);
-        let watch =
-            WatchSession { engine: self.engine.clone(), filter, outgoing, publications, _permit: permit };
+        let scoped = by.scope().map(|scope| ScopedChanges::new(Arc::clone(scope), &start.changes));
+        let watch = WatchSession {
+            engine: self.engine.clone(),
+            by: by.clone(),
+            scoped,
+            filter,
+            outgoing,
+            publications,
+            _permit: permit,
+        };
         let stopping = self.stop_token.clone();
         tokio::spawn(async move {
             let outgoing = watch.outgoing.clone();
@@ -65,6 +74,8 @@ impl Operations {
 
 struct WatchSession {
     engine: Engine,
+    by: Principal,
+    scoped: Option<ScopedChanges>,
     filter: WatchFilter,
     outgoing: mpsc::Sender<WatchItem>,
     publications: broadcast::Receiver<Arc<Publication>>,
@@ -72,6 +83,23 @@ struct WatchSession {
 }
 
 impl WatchSession {
+    async fn enqueue(
+        &mut self,
+        publication: &Publication,
+        unsent: &mut UnsentChanges,
+    ) -> Result<(), OperationError> {
+        let mut changes = Cow::from(&publication.changes);
+        if let Some(scoped) = &mut self.scoped {
+            let has_nodes = self.filter.nodes && changes.iter().any(|it| matches!(it, Change::Node(_)));
+            let nodes = if has_nodes { self.engine.query_as(&self.by, ListNodes).await? } else { Vec::new() };
+            changes = scoped.limit(&changes, &nodes).into();
+        }
+        for change in changes.iter().filter(|change| self.filter.includes(change)) {
+            unsent.enqueue(publication.index, change);
+        }
+        if unsent.is_full() { Err(slow_reader_error()) } else { Ok(()) }
+    }
+
     /// Runs the watch, and returns the reason why it stopped.
     async fn run(mut self, start: WatchSnapshot) -> OperationError {
         let WatchSnapshot { mut sequence, index, changes } = start;
@@ -84,7 +112,13 @@ impl WatchSession {
         let mut leadership = self.engine.leadership();
         let mut unsent = UnsentChanges::default();
         let mut last_sent_at = Instant::now();
+        let mut received: Option<Arc<Publication>> = None;
         loop {
+            if let Some(publication) = received.take()
+                && let Err(error) = self.enqueue(&publication, &mut unsent).await
+            {
+                return error;
+            }
             tokio::select! {
                 publication = self.publications.recv() => {
                     let publication = match publication {
@@ -102,12 +136,7 @@ impl WatchSession {
                     if unsent.is_empty() {
                         last_sent_at = Instant::now();
                     }
-                    for change in publication.changes.iter().filter(|change| self.filter.includes(change)) {
-                        unsent.enqueue(publication.index, change);
-                    }
-                    if unsent.is_full() {
-                        return slow_reader_error();
-                    }
+                    received = Some(publication);
                 }
                 room = self.outgoing.reserve(), if !unsent.is_empty() => {
                     let Ok(room) = room else { return slow_reader_error() };

@@ -152,8 +152,11 @@ impl Clusters for Operations {
         Ok(Response::new(views::wire_cluster(&self.command(by, SetAlertWebhook { url, format }).await?)))
     }
 
-    async fn get_alert_webhook(&self, _: Request<v1::GetAlertWebhookRequest>) -> Reply<v1::AlertWebhook> {
-        let webhook = Webhook::of(&*self.query(&Principal::Manager, GetSecrets).await?);
+    async fn get_alert_webhook(
+        &self,
+        request: Request<v1::GetAlertWebhookRequest>,
+    ) -> Reply<v1::AlertWebhook> {
+        let webhook = Webhook::of(&*self.query(&principal(&request)?, GetSecrets).await?);
         Ok(Response::new(webhook.as_ref().map(wire_webhook).unwrap_or_default()))
     }
 

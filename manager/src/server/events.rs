@@ -42,7 +42,7 @@ impl Events for Operations {
 }
 
 pub(super) fn wire_event(view: &EventView) -> v1::Event {
-    let Event { id, time, payload } = &view.event;
+    let Event { id, time, payload, .. } = &view.event;
     let event = v1::Event {
         at: Some(v1::EventId { index: id.index, position: id.position }),
         time: time.as_micros(),

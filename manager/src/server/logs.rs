@@ -10,6 +10,7 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::Reply;
+use super::callers::split_principal;
 use super::grpc_status::from_api_error;
 use super::sessions::calling_node;
 use crate::operations::Operations;
@@ -25,7 +26,7 @@ impl LogService for Operations {
     type SubscribeStream = ReceiverStream<Result<v1::LogEntry, Status>>;
 
     async fn subscribe(&self, request: Request<v1::SubscribeLogsRequest>) -> Reply<Self::SubscribeStream> {
-        let request = request.into_inner();
+        let (by, request) = split_principal(request)?;
         let (stopping, target) = (self.stop_token.clone(), read_target(&request)?);
         let since_micros = Some(request.since).filter(|since| *since != 0);
         let (follow, tail, health_checks) = (request.follow, request.tail, request.checks);
@@ -33,13 +34,13 @@ impl LogService for Operations {
             && !has_search_options(&request)
         {
             let subscription =
-                LogRequest { target: target.clone(), follow, tail, since_micros, health_checks };
+                LogRequest { by, target: target.clone(), follow, tail, since_micros, health_checks };
             let entries = self.logs.subscribe(subscription).await.map_err(|error| from_api_error(&error))?;
             return Ok(Response::new(relay_entries(entries, Ok, stopping)));
         }
         let search = read_filters(&request).map_err(search_status)?;
         let marks_caught_up = request.mark_caught_up;
-        let request = SearchRequest { target, search, follow, tail, since_micros, marks_caught_up };
+        let request = SearchRequest { by, target, search, follow, tail, since_micros, marks_caught_up };
         let entries = self.logs.search(request).await.map_err(|error| search_status(error.into()))?;
         let mut response = Response::new(relay_entries(entries, |entry| Ok(entry?), stopping));
         mark_as_search(response.metadata_mut());

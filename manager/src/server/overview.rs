@@ -88,7 +88,7 @@ impl Overview for OverviewCalls {
         };
         let explained = self.operations.query(&by, Explain { object: request.object, kind }).await?;
         let last_words = match explained.last_failed_task {
-            Some(task) => log_tail(&self.operations, task).await,
+            Some(task) => log_tail(&self.operations, by, task).await,
             None => Vec::new(),
         };
         let service =
@@ -101,9 +101,10 @@ impl Overview for OverviewCalls {
 }
 
 /// Returns a task's last log lines, as far as its node sends them within [`LOG_TAIL_TIMEOUT`].
-async fn log_tail(operations: &Operations, task: TaskId) -> Vec<String> {
+async fn log_tail(operations: &Operations, by: Principal, task: TaskId) -> Vec<String> {
     let (target, tail) = (LogTarget::Task(task.to_string()), Some(LOG_TAIL_LINES));
-    let subscription = LogRequest { target, follow: false, tail, since_micros: None, health_checks: false };
+    let subscription =
+        LogRequest { by, target, follow: false, tail, since_micros: None, health_checks: false };
     let mut lines = Vec::new();
     let read = async {
         let Ok(mut entries) = operations.logs.subscribe(subscription).await else { return };

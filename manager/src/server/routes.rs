@@ -21,7 +21,7 @@ impl Routes for Operations {
         Ok(Response::new(v1::ListRoutesResponse {
             routes: routes.iter().map(|route| wire_route(route, now)).collect(),
             acme_directory: issuers.acme.directory.clone().unwrap_or_default(),
-            acme_email: issuers.acme.email.clone().unwrap_or_default(),
+            acme_email: issuers.acme.email.clone().filter(|_| by.scope().is_none()).unwrap_or_default(),
             local_ca: local_ca.unwrap_or_default(),
         }))
     }

@@ -17,7 +17,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use super::callers::{principal, split_principal};
 use super::forward_to_leader::{ForwardingService, LeaderForwarder};
 use super::sessions::calling_member;
-use super::{Reply, ResponseStream, backups, builds};
+use super::{Reply, ResponseStream, backups, builds, stream_scope};
 use crate::operations::{BuilderRequest, Operations, TaskAccessRequest, choose_best_task, choose_only_task};
 use crate::task_streams::StreamReservation;
 
@@ -162,7 +162,7 @@ impl TaskStreams for TaskStreamCalls {
 
     async fn call(&self, request: Request<v1::CallTaskRequest>) -> Reply<v1::CallTaskResponse> {
         let (by, v1::CallTaskRequest { begin, stream_id, manager }) = split_principal(request)?;
-        let Some(v1::BeginTaskStream { task, what: Some(what) }) = begin else {
+        let Some(v1::BeginTaskStream { task, what: Some(mut what) }) = begin else {
             return Err(Status::invalid_argument(
                 "protocol error: the request does not specify an operation such as exec or cp (a \
                  bug or a version mismatch)",
@@ -173,6 +173,7 @@ impl TaskStreams for TaskStreamCalls {
         {
             return Err(Status::permission_denied("access to host paths requires the admin role"));
         }
+        stream_scope::limit_request(&self.operations, &by, &mut what).await?;
         let node_hostname = match (backups::volume_request(&what, &stream_id, &manager)?, what) {
             (Some(call), _) => self.operations.request_volume_stream(by, call).await?,
             (None, What::Build(v1::BuildImage { names, stack, platform, .. })) => {
@@ -235,6 +236,7 @@ impl TaskStreamCalls {
                 ));
             }
         };
+        stream_scope::limit_request(&self.operations, &by, &mut what).await?;
         let for_leader = request_for_leader(&what);
         builds::limit_to_scope(&self.operations, &by, &mut what)?;
         backups::add_backup_access(&self.operations, &by, &mut what).await?;

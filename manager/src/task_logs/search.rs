@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use swarm_manager_core::api::{ApiError, ListNodes};
-use swarm_model::{LogSearch, LogSubscription, ManagerMessage, NodeId, TaskId};
+use swarm_model::{LogSearch, LogSubscription, ManagerMessage, NodeId, Principal, TaskId};
 use swarm_proto::v1;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior};
@@ -24,6 +24,7 @@ const MAX_NAMED_NODES: usize = 10;
 
 #[derive(Debug, Clone)]
 pub struct SearchRequest {
+    pub by: Principal,
     pub target: SearchTarget,
     /// The filters. The names are set from `target`.
     pub search: LogSearch,
@@ -69,6 +70,7 @@ struct SearchedNode {
 pub struct SearchRelay {
     broker: LogBroker,
     request: SearchRequest,
+    live: LiveObjects,
     state: TargetState,
     nodes: BTreeMap<NodeId, SearchedNode>,
     /// The node of each open log request.
@@ -89,9 +91,13 @@ impl SearchRelay {
         accepted: oneshot::Sender<Result<(), SearchError>>,
     ) -> Result<Self, ApiError> {
         let engine = broker.0.engine.clone();
-        request.target.set_names(&engine, &mut request.search).await?;
-        let live = LiveObjects::find(&engine, &request.search).await?;
-        let state = live.state(&engine).await?;
+        request.target.set_names(&engine, &request.by, &mut request.search).await?;
+        let live = LiveObjects::find(&engine, &request.by, &request.search).await?;
+        if let Some(scope) = request.by.scope() {
+            request.search.allowed_stacks.clone_from(&scope.stacks);
+            request.search.access_log &= live.has_services();
+        }
+        let state = live.state(&engine, &request.by).await?;
         request.follow &= state == TargetState::Running;
         let (event_sender, events) = mpsc::channel(MAX_QUEUED_BATCHES);
         let (nodes, requests, early_notices) = Default::default();
@@ -99,6 +105,7 @@ impl SearchRelay {
         let mut relay = Self {
             broker,
             request,
+            live,
             state,
             nodes,
             requests,
@@ -110,7 +117,7 @@ impl SearchRelay {
         };
         relay.update_nodes().await?;
         if relay.request.search.pattern.is_empty() && relay.request.search.output {
-            for view in live.tasks(&engine).await? {
+            for view in relay.live.tasks(&engine, &relay.request.by).await? {
                 if let Some(node) = view.task.node.and_then(|node| relay.nodes.get_mut(&node)) {
                     node.tasks.push(view.task.id);
                 }
@@ -169,8 +176,9 @@ impl SearchRelay {
             _ = ticks.tick() => {
                 if self.request.follow {
                     self.update_nodes().await?;
-                    let engine = &self.broker.0.engine;
-                    self.state = LiveObjects::find(engine, &self.request.search).await?.state(engine).await?;
+                    let (engine, by) = (&self.broker.0.engine, &self.request.by);
+                    self.live = LiveObjects::find(engine, by, &self.request.search).await?;
+                    self.state = self.live.state(engine, by).await?;
                 }
                 self.handle_deadlines().await
             }
@@ -325,11 +333,13 @@ impl SearchRelay {
         let hostname = self.nodes.get(&id).map_or("", |node| &node.hostname);
         let next_micros = entries.iter().map(|entry| entry.at.saturating_add(1)).max();
         let LogSearch { pattern, until_micros, .. } = &self.request.search;
+        let is_scoped = self.request.by.scope().is_some();
         for mut entry in entries {
             if !entry.notice.is_empty() {
                 entry.notice = format!("{hostname}: {}", entry.notice);
             } else if until_micros.is_some_and(|until| entry.at > until)
                 || (is_older_version && !pattern.is_empty())
+                || (entry.access && is_scoped && !self.live.has_served(&entry.service_name, entry.at))
             {
                 continue;
             }

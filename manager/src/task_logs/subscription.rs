@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use swarm_manager_core::api::{ApiError, Change, GetService, GetTask, ListTasks, ServiceView, TaskView};
 use swarm_manager_core::interface::Publication;
-use swarm_model::{LogSubscription, ManagerMessage, NodeId, RestartCondition, ServiceId, TaskId};
+use swarm_model::{LogSubscription, ManagerMessage, NodeId, Principal, RestartCondition, ServiceId, TaskId};
 use swarm_proto::v1;
 use tokio::sync::{broadcast, mpsc};
 use tokio::time::Instant;
@@ -25,6 +25,8 @@ pub struct Subscription {
     broker: LogBroker,
     request: LogRequest,
     scope: SubscriptionScope,
+    /// The subscribed service, or the service of the subscribed task.
+    service: Option<ServiceId>,
     tracked_tasks: TrackedTasks,
     /// The unfinished log requests to agents, by request ID.
     pending_requests: BTreeMap<u64, PendingRequest>,
@@ -61,7 +63,11 @@ impl Subscription {
         // Subscribes to changes before listing the tasks, so that no change is missed.
         let publications = broker.0.engine.subscribe_changes();
         let (event_sender, events) = mpsc::channel(MAX_QUEUED_BATCHES);
-        let (scope, tasks) = resolve_target(&broker, &request.target).await?;
+        let (scope, tasks) = resolve_target(&broker, &request.by, &request.target).await?;
+        let service = match scope {
+            SubscriptionScope::Service { id, .. } => Some(id),
+            SubscriptionScope::Task { .. } => tasks.first().map(|view| view.task.service),
+        };
         let mut tracked_tasks = TrackedTasks::default();
         tasks.iter().for_each(|task| tracked_tasks.observe(task));
         let (pending_requests, last_entry_at) = (BTreeMap::new(), Instant::now());
@@ -69,6 +75,7 @@ impl Subscription {
             broker,
             request,
             scope,
+            service,
             tracked_tasks,
             pending_requests,
             outgoing,
@@ -102,6 +109,9 @@ impl Subscription {
                     self.handle_event(event.expect("this subscription holds a sender")).await?;
                 }
                 publication = self.publications.recv(), if self.request.follow => {
+                    if publication.as_ref().is_ok_and(|it| it.changes.iter().any(|it| self.ends_access(it))) {
+                        return Ok(());
+                    }
                     self.apply_publication(publication).await;
                 }
                 () = tokio::time::sleep_until(deadline) => self.handle_timeouts().await?,
@@ -271,7 +281,7 @@ impl Subscription {
         match publication {
             Ok(publication) => publication.changes.iter().for_each(|change| self.apply_change(change)),
             Err(broadcast::error::RecvError::Lagged(_)) => {
-                match resolve_target(&self.broker, &self.target()).await {
+                match resolve_target(&self.broker, &self.request.by, &self.target()).await {
                     Ok((_, tasks)) => tasks.iter().for_each(|task| self.tracked_tasks.observe(task)),
                     Err(_) => self.set_removed(),
                 }
@@ -301,6 +311,12 @@ impl Subscription {
             | Change::Image(_)
             | Change::ImageRemoved(_) => {}
         }
+    }
+
+    /// Whether the change moves the subscribed service out of the subscriber's scope.
+    fn ends_access(&self, change: &Change) -> bool {
+        let (Change::Service(view), Some(scope)) = (change, self.request.by.scope()) else { return false };
+        Some(view.service.id) == self.service && !scope.owns(&view.service.spec.labels)
     }
 
     fn covers_task(&self, of_service: ServiceId, task: TaskId) -> bool {
@@ -343,18 +359,19 @@ fn service_scope(view: &ServiceView) -> SubscriptionScope {
 
 async fn resolve_target(
     logs: &LogBroker,
+    by: &Principal,
     target: &LogTarget,
 ) -> Result<(SubscriptionScope, Vec<TaskView>), ApiError> {
     let engine = &logs.0.engine;
     match target {
         LogTarget::Task(task) => {
-            let view = engine.query(GetTask(task.clone())).await?;
+            let view = engine.query_as(by, GetTask(task.clone())).await?;
             Ok((SubscriptionScope::Task { id: view.task.id }, vec![view]))
         }
         LogTarget::Service(service) => {
-            let view = engine.query(GetService(service.clone())).await?;
+            let view = engine.query_as(by, GetService(service.clone())).await?;
             let list = ListTasks { service: Some(view.service.id.to_string()), node: None };
-            Ok((service_scope(&view), engine.query(list).await?))
+            Ok((service_scope(&view), engine.query_as(by, list).await?))
         }
     }
 }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Actor, ChangeDetail, DowntimeCause, FailureCause, FileKind, MAX_CHANGE_BYTES, NodeId, ServiceId, TaskId,
-    TaskState, Timestamp, shorten,
+    Actor, ChangeDetail, DowntimeCause, FailureCause, FileKind, MAX_CHANGE_BYTES, NodeId, Scope, ServiceId,
+    TaskId, TaskState, Timestamp, shorten,
 };
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,6 +17,9 @@ pub struct Event {
     pub time: Timestamp,
     #[serde(rename = "what")]
     pub payload: EventPayload,
+    /// The stack that the object belonged to at the time. Events before state format 14 have none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stack: Option<Arc<str>>,
 }
 
 /// An event's position in the history: the index of its log entry, and its number among that entry's events.
@@ -172,6 +175,11 @@ impl EventId {
 }
 
 impl Event {
+    /// Whether a caller with this scope may read the event: it concerns a node or an object of an allowed stack.
+    pub fn is_visible_to(&self, scope: &Scope) -> bool {
+        self.kind() == ObjectKind::Node || self.stack.as_ref().is_some_and(|stack| scope.allows_stack(stack))
+    }
+
     pub fn kind(&self) -> ObjectKind {
         match &self.payload {
             EventPayload::Change(change) => change.kind,

@@ -1,6 +1,6 @@
 //! Selects logs by name, so that a search also finds services and tasks that the managers no longer know.
 
-use crate::TaskId;
+use crate::{TaskId, matches_pattern};
 
 /// A shorter name is not taken as a task ID, so that a mistyped service name cannot select a task.
 const MIN_TASK_PREFIX_BYTES: usize = 12;
@@ -22,6 +22,8 @@ pub struct LogSearch {
     pub pattern: String,
     pub ignore_case: bool,
     pub until_micros: Option<u64>,
+    /// The stack patterns of a scoped caller. Unless the list is empty, only the output of these stacks is selected.
+    pub allowed_stacks: Vec<String>,
 }
 
 impl LogSearch {
@@ -41,7 +43,11 @@ impl LogSearch {
             (named_slot.parse() == Ok(slot) && id.starts_with(prefix))
                 || (self.task.len() >= MIN_TASK_PREFIX_BYTES && id.starts_with(&self.task))
         };
-        self.output && (self.selects_service(service, stack) || (!self.task.is_empty() && is_named()))
+        let is_allowed = self.allowed_stacks.is_empty()
+            || stack.is_some_and(|stack| self.allowed_stacks.iter().any(|it| matches_pattern(it, stack)));
+        self.output
+            && is_allowed
+            && (self.selects_service(service, stack) || (!self.task.is_empty() && is_named()))
     }
 
     /// Whether a service's lines in the access log are selected. These lines name no stack, so the name decides.
@@ -59,6 +65,21 @@ impl LogSearch {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_scope_selects_only_the_output_that_was_stored_with_one_of_its_stacks() {
+        let task = TaskId::from_u128(u128::MAX / 3);
+        let all = LogSearch { output: true, allowed_stacks: vec!["a".to_owned()], ..LogSearch::default() };
+        for search in [
+            LogSearch { service: "a_b_web".to_owned(), ..all.clone() },
+            LogSearch { task: "a_b_web.1".to_owned(), ..all.clone() },
+            LogSearch { task: task.to_string(), ..all.clone() },
+        ] {
+            let selects = |stack| search.selects_output("a_b_web", stack, 1, task);
+            assert_eq!([Some("a"), Some("a_b"), None].map(selects), [true, false, false], "{search:?}");
+        }
+        assert!(!LogSearch { stack: "b".to_owned(), ..all }.selects_output("b_web", Some("b"), 1, task));
+    }
 
     #[test]
     fn names_select_services_slots_tasks_and_stacks() {

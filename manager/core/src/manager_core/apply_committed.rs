@@ -102,11 +102,11 @@ impl ManagerCore {
         effects: &mut Vec<Effect>,
     ) {
         match proposer {
-            ProposalOrigin::Request { id, subject, claims } => {
+            ProposalOrigin::Request { id, subject, claims, scope } => {
                 self.pending_writes.claims.release(&claims);
                 let result = match applied.errors.into_iter().next() {
                     Some((_, error)) => Err(admission::conflict_error(error, &subject)),
-                    None => self.build_response(&subject),
+                    None => self.build_response(&subject, scope.as_ref()),
                 };
                 effects.push(Effect::Reply { id, result });
             }

@@ -1,6 +1,9 @@
 //! Uncommitted Raft proposals: the requests that wait for them, and the resources that they reserve.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use swarm_model::Scope;
 
 use crate::admission::{Claims, CommandSubject, PendingClaims};
 use crate::interface::RequestId;
@@ -12,11 +15,11 @@ pub(super) enum ProposalOrigin {
         id: RequestId,
         subject: CommandSubject,
         claims: Claims,
+        /// The scope of the caller, which limits the response.
+        scope: Option<Arc<Scope>>,
     },
     /// A command of the leader itself, e.g. a volume move from a drained node or a stack rollback.
-    Internal {
-        claims: Claims,
-    },
+    Internal { claims: Claims },
     /// The leader's decisions about which tasks to create, stop and place.
     Plan,
     /// A proposal to record that demoted managers have left the Raft membership.

@@ -5,9 +5,10 @@
 //! state and another manager may already be the leader.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_model::Timestamp;
+use swarm_model::{Scope, Timestamp};
 
 use crate::interface::{Effect, RequestId};
 use crate::manager_core::ManagerCore;
@@ -20,7 +21,8 @@ const READ_RETRY_DELAY: Duration = Duration::from_millis(300);
 /// A request that waits for a ReadIndex round.
 #[derive(Debug)]
 pub(super) enum PendingRead {
-    Query(AnyQuery),
+    /// A query, with the scope of its caller.
+    Query(AnyQuery, Option<Arc<Scope>>),
     /// The result of a command that changed nothing.
     CommandResult(Box<Result<AnyResponse, ApiError>>),
 }
@@ -75,12 +77,18 @@ impl ManagerCore {
                 self.pending_reads.confirmed.push((index, batch));
                 continue;
             }
-            if batch.iter().any(|(_, read)| matches!(read, PendingRead::Query(it) if it.needs_overview())) {
+            if batch
+                .iter()
+                .any(|(_, read)| matches!(read, PendingRead::Query(it, None) if it.needs_overview()))
+            {
                 self.refresh_overview();
             }
             for (id, read) in batch {
                 let result = match read {
-                    PendingRead::Query(query) => query.execute(&self.query_input()),
+                    PendingRead::Query(query, None) => {
+                        query.execute(&self.query_input(&self.store, self.overview.as_deref()))
+                    }
+                    PendingRead::Query(query, Some(scope)) => self.execute_scoped(query, &scope),
                     PendingRead::CommandResult(result) => *result,
                 };
                 effects.push(Effect::Reply { id, result });

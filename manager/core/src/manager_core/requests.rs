@@ -1,8 +1,9 @@
 //! Processes requests at the end of a batch: commands are admitted and proposed, and queries wait for a ReadIndex.
 
 use std::mem::take;
+use std::sync::Arc;
 
-use swarm_model::{NodeState, Principal, STATE_FORMAT};
+use swarm_model::{NodeState, Principal, STATE_FORMAT, Scope};
 
 use crate::admission::{Admission, AdmissionDecision, AdmittedCommand, AnyCommand, CommandSubject};
 use crate::api::Request;
@@ -13,9 +14,10 @@ use crate::manager_core::ManagerCore;
 use crate::manager_core::pending_proposals::ProposalOrigin;
 use crate::manager_core::reads::PendingRead;
 use crate::observed::volumes::ObservedVolumes;
-use crate::queries::{AnyQuery, AnyResponse, QueryInput, file_view, network_view, stack_view};
+use crate::overview::OverviewCache;
+use crate::queries::{AnyResponse, QueryInput, file_view, network_view, stack_view};
 use crate::store::format_versions::{GatedFeature, strip_unsupported};
-use crate::store::{Action, Payload};
+use crate::store::{Action, Payload, Store};
 use crate::views::{ApiError, DeploymentView, LeaderView, LocalManagerState, lookup};
 
 /// The API requests not served yet. Some wait until a new leader has applied all committed entries.
@@ -23,7 +25,7 @@ use crate::views::{ApiError, DeploymentView, LeaderView, LocalManagerState, look
 pub(super) struct Inbox {
     pub commands: Vec<QueuedCommand>,
     /// The queries, each with a flag for whether a follower may serve it.
-    queries: Vec<(RequestId, AnyQuery, bool)>,
+    queries: Vec<(RequestId, PendingRead, bool)>,
     /// The requests for this manager's local state.
     local_state_requests: Vec<RequestId>,
 }
@@ -38,7 +40,9 @@ impl Inbox {
     pub fn enqueue(&mut self, id: RequestId, caller: Principal, request: Request) {
         match request {
             Request::Command(command) => self.commands.push(QueuedCommand { id, caller, command }),
-            Request::Query { query, is_replicated } => self.queries.push((id, query, is_replicated)),
+            Request::Query { query, is_replicated } => {
+                self.queries.push((id, PendingRead::Query(query, caller.scope().cloned()), is_replicated));
+            }
             Request::LocalState => self.local_state_requests.push(id),
         }
     }
@@ -61,7 +65,7 @@ impl ManagerCore {
             return;
         }
         let queries = take(&mut self.inbox.queries).into_iter();
-        let mut reads: Vec<_> = queries.map(|(id, query, _)| (id, PendingRead::Query(query))).collect();
+        let mut reads: Vec<_> = queries.map(|(id, query, _)| (id, query)).collect();
         // While a batch of writes is being committed, the next batch accumulates. The commit event ends the wait.
         if !self.is_batching_writes() {
             for queued in take(&mut self.inbox.commands) {
@@ -92,7 +96,7 @@ impl ManagerCore {
         let leader = self.consensus.leader();
         if leader.is_some() {
             let queries = self.inbox.queries.extract_if(.., |(_, _, replicated)| *replicated);
-            let reads = queries.map(|(id, query, _)| (id, PendingRead::Query(query))).collect();
+            let reads = queries.map(|(id, query, _)| (id, query)).collect();
             self.start_reads(reads);
         }
         self.reject_inbox(&ApiError::NotLeader { leader }, effects);
@@ -119,7 +123,9 @@ impl ManagerCore {
                 }
                 None
             }
-            Ok(AdmissionDecision::AlreadyDone(subject)) => Some(self.build_response(&subject)),
+            Ok(AdmissionDecision::AlreadyDone(subject)) => {
+                Some(self.build_response(&subject, caller.scope()))
+            }
             Err(error) => Some(Err(error)),
         }
     }
@@ -176,7 +182,8 @@ impl ManagerCore {
                     .to_owned(),
             ),
         })?;
-        self.pending_writes.add(proposal, ProposalOrigin::Request { id, subject, claims });
+        self.pending_writes
+            .add(proposal, ProposalOrigin::Request { id, subject, claims, scope: by.scope().cloned() });
         Ok(())
     }
 
@@ -247,8 +254,18 @@ impl ManagerCore {
         }
     }
 
-    pub(super) fn build_response(&self, subject: &CommandSubject) -> Result<AnyResponse, ApiError> {
-        let (store, view) = (&self.store, self.leader_view()?);
+    pub(super) fn build_response(
+        &mut self,
+        subject: &CommandSubject,
+        scope: Option<&Arc<Scope>>,
+    ) -> Result<AnyResponse, ApiError> {
+        // Images and operators refer to no other object, and admission has checked the caller's access to them.
+        let is_standalone = matches!(
+            subject,
+            CommandSubject::Nothing | CommandSubject::Image(_) | CommandSubject::Operator(_)
+        );
+        let store = &self.store_for(scope.filter(|_| !is_standalone));
+        let view = self.leader_view(store)?;
         let gone = |what: &str| {
             ApiError::FailedPrecondition(format!("the {what} was removed by a concurrent request"))
         };
@@ -287,24 +304,28 @@ impl ManagerCore {
         })
     }
 
-    pub(super) fn query_input(&self) -> QueryInput<'_> {
-        let (leader, overview) = (self.leader_view(), self.overview.as_deref());
+    pub(super) fn query_input<'a>(
+        &'a self,
+        store: &'a Store,
+        overview: Option<&'a OverviewCache>,
+    ) -> QueryInput<'a> {
+        let leader = self.leader_view(store);
         let table_progress = Box::new(|node| self.leader.as_ref()?.dispatcher.table_progress(node));
         let sequence = self.change_tracker.sequence();
-        QueryInput { store: &self.store, leader, table_progress, sequence, overview }
+        QueryInput { store, leader, table_progress, sequence, overview }
     }
 
     pub(super) fn refresh_overview(&mut self) {
         let mut overview = self.overview.take().unwrap_or_default();
-        if let Ok(view) = self.leader_view() {
+        if let Ok(view) = self.leader_view(&self.store) {
             overview.refresh(&view, self.now);
             self.overview = Some(overview);
         }
     }
 
-    fn leader_view(&self) -> Result<LeaderView<'_>, ApiError> {
+    pub(super) fn leader_view<'a>(&'a self, store: &'a Store) -> Result<LeaderView<'a>, ApiError> {
         match &self.leader {
-            Some(leader) => Ok(leader.view(&self.store, &self.raft_status, self.config.raft_id)),
+            Some(leader) => Ok(leader.view(store, &self.raft_status, self.config.raft_id)),
             None => Err(ApiError::NotLeader { leader: self.consensus.leader() }),
         }
     }

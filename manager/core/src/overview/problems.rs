@@ -44,8 +44,9 @@ impl ProblemSet {
         now: Timestamp,
     ) -> Self {
         let mut problems = Self::default();
-        let with_data =
-            LazyCell::new(|| view.store.data_by_node().map(|(node, _)| node).collect::<BTreeSet<_>>());
+        let with_data = LazyCell::new(|| {
+            view.store.whole().data_by_node().map(|(node, _)| node).collect::<BTreeSet<_>>()
+        });
         let slot_problems = services.values().flat_map(|diagnosis| &diagnosis.slot_problems);
         let awaited: BTreeSet<NodeId> =
             slot_problems.filter_map(|slot_problem| slot_problem.finding.lost_node).collect();

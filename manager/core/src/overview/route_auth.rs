@@ -30,7 +30,9 @@ impl fmt::Display for AuthFailure {
 pub(crate) fn auth_failure(view: &LeaderView<'_>, route: &Route) -> Option<AuthFailure> {
     let auth = route.rules.forward_auth.as_ref()?;
     let (name, port) = (&auth.service, auth.port);
-    let Some(service) = view.store.service_by_name(name) else {
+    // The route names its auth service, which may belong to another stack.
+    let store = view.store.whole();
+    let Some(service) = store.service_by_name(name) else {
         return Some(AuthFailure {
             cause: format!(
                 "its auth service {name} does not exist; deploy it, or change the route's forward_auth"
@@ -40,7 +42,7 @@ pub(crate) fn auth_failure(view: &LeaderView<'_>, route: &Route) -> Option<AuthF
             starting_since: None,
         });
     };
-    let tasks = || view.store.tasks_of_service(service.id).map(|task| &**task);
+    let tasks = || store.tasks_of_service(service.id).map(|task| &**task);
     let is_running = |task: &Task| view.observed.serving.is_running(task.id);
     let lacks_listener = |task: &Task| {
         service.spec.checks_ports()
@@ -53,7 +55,9 @@ pub(crate) fn auth_failure(view: &LeaderView<'_>, route: &Route) -> Option<AuthF
     };
     let (cause, command) = if let Some(defect) = service.spec.auth_service_defect() {
         (format!("{defect}; name another service in the route's forward_auth"), "service inspect --pretty")
-    } else if tasks().any(|task| is_running(task) && !lacks_listener(task) || is_unknown(task)) {
+    } else if service.is_asleep()
+        || tasks().any(|task| is_running(task) && !lacks_listener(task) || is_unknown(task))
+    {
         return None;
     } else if tasks().any(is_running) {
         let fix = "correct the port of the route's forward_auth, or make the application listen on 0.0.0.0";
@@ -69,8 +73,8 @@ pub(crate) fn auth_failure(view: &LeaderView<'_>, route: &Route) -> Option<AuthF
     Some(AuthFailure {
         cause: format!("its auth service {name} {cause}"),
         command: format!("swarmctl {command} {name}"),
-        since: ends.fold(service.updated_at, Timestamp::max),
-        starting_since: tasks().any(Task::is_live).then_some(service.updated_at),
+        since: ends.fold(service.desired_since(), Timestamp::max),
+        starting_since: tasks().any(Task::is_live).then_some(service.desired_since()),
     })
 }
 
@@ -84,7 +88,8 @@ fn auth_problem(view: &LeaderView<'_>, service: &Service, now: Timestamp) -> Opt
     let is_due = |failure: &AuthFailure| {
         failure.starting_since.is_none_or(|since| now.since(since.max(service.updated_at)) >= START_GRACE)
     };
-    let mut active = service.spec.routes.iter().filter(|it| view.store.standby_for(service, it).is_none());
+    let mut active =
+        service.spec.routes.iter().filter(|it| view.store.whole().standby_for(service, it).is_none());
     let (route, failure) =
         active.find_map(|route| Some((route, auth_failure(view, route).filter(is_due)?)))?;
     Some(Problem {

@@ -45,6 +45,7 @@ any_query! {
     GetService,
     ListTasks,
     GetTask,
+    KeepKnownTasks,
     ListOperators,
     GetOperator,
     EventQuery,
@@ -84,6 +85,43 @@ any_query! {
 }
 
 impl AnyQuery {
+    /// Whether a scoped caller may run the query on its limited store. Before a query is listed here, it must take
+    /// every name from that store: the leader's observations also cover foreign objects.
+    pub(crate) fn allows_scoped_callers(&self) -> bool {
+        matches!(
+            self,
+            Self::GetCluster(_)
+                | Self::TakeSnapshot(_)
+                | Self::ListNodes(_)
+                | Self::GetNode(_)
+                | Self::ListServices(_)
+                | Self::GetService(_)
+                | Self::ListTasks(_)
+                | Self::GetTask(_)
+                | Self::KeepKnownTasks(_)
+                | Self::EventQuery(_)
+                | Self::ListImages(_)
+                | Self::GetImage(_)
+                | Self::ListFiles(_)
+                | Self::GetFile(_)
+                | Self::ListVolumes(_)
+                | Self::GetVolume(_)
+                | Self::GetAnyVolume(_)
+                | Self::ListUnregisteredVolumes(_)
+                | Self::ListDrainData(_)
+                | Self::PlanRestore(_)
+                | Self::ListNetworks(_)
+                | Self::GetNetwork(_)
+                | Self::ListRoutingTables(_)
+                | Self::GetProxy(_)
+                | Self::ListRoutes(_)
+                | Self::ListStacks(_)
+                | Self::GetStack(_)
+                | Self::GetOverview(_)
+                | Self::Explain(_)
+        )
+    }
+
     /// Whether the query needs the cluster overview, which is cached only while clients query it.
     pub(crate) fn needs_overview(&self) -> bool {
         matches!(self, Self::GetOverview(_) | Self::Explain(_) | Self::GetMetrics(_))

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use swarm_model::{CertificateSource, HostCertificate, RequestStats, Route, ServiceId};
+use swarm_model::{CertificateSource, HostCertificate, RequestStats, Route, Service, ServiceId};
 
 use super::{Query, QueryInput};
-use crate::overview::auth_failure;
-use crate::store::{Store, stack_of};
+use crate::overview::{FOREIGN_SECRET_FAILURE, auth_failure};
+use crate::store::{FOREIGN_SERVICE, Store, stack_of};
 use crate::views::ApiError;
 
 /// Lists all routes, sorted by host and path.
@@ -32,20 +32,30 @@ impl Query for ListRoutes {
 
     fn execute(self, input: &QueryInput<'_>) -> Result<Vec<RouteView>, ApiError> {
         let view = input.leader()?;
+        let shown_name = |service: &Arc<Service>| {
+            if input.store.hides(&service.spec.labels) {
+                FOREIGN_SERVICE.to_owned()
+            } else {
+                service.spec.name.clone()
+            }
+        };
         let mut routes = Vec::new();
         for service in input.store.services() {
-            routes.extend(service.spec.routes.iter().map(|route| RouteView {
-                route: route.clone(),
-                service: service.id,
-                service_name: service.spec.name.clone(),
-                running_tasks: if route.has_backends() {
-                    view.observed.serving.running_count(service.id)
-                } else {
-                    0
-                },
-                standby_for: input.store.standby_for(service, route).map(|it| it.spec.name.clone()),
-                auth_failure: auth_failure(view, route).map(|failure| failure.to_string()),
-                certificate: CertificateView::served_for(input.store, &route.host),
+            routes.extend(service.spec.routes.iter().map(|route| {
+                RouteView {
+                    route: route.clone(),
+                    service: service.id,
+                    service_name: service.spec.name.clone(),
+                    running_tasks: if route.has_backends() {
+                        view.observed.serving.running_count(service.id)
+                    } else {
+                        0
+                    },
+                    standby_for: input.store.whole().standby_for(service, route).map(shown_name),
+                    auth_failure: auth_failure(view, route).map(|failure| failure.to_string()),
+                    certificate: CertificateView::served_for(input.store.whole(), &route.host)
+                        .without_foreign_secret(input.store),
+                }
             }));
         }
         routes.sort_by(|a, b| (&a.route.host, &a.route.path).cmp(&(&b.route.host, &b.route.path)));
@@ -90,6 +100,28 @@ impl CertificateView {
             },
         );
         Self { record, ..wildcard }
+    }
+
+    /// Removes the name of a secret that `store` hides. The owner of a shared host supplies its certificate.
+    fn without_foreign_secret(mut self, store: &Store) -> Self {
+        let hide = |source: &mut CertificateSource| match source {
+            CertificateSource::Secret { name, .. } if store.hides_secret(name) => {
+                "of another stack".clone_into(name);
+                true
+            }
+            CertificateSource::Secret { .. } | CertificateSource::Acme { .. } | CertificateSource::Local => {
+                false
+            }
+        };
+        if self.source.as_mut().is_some_and(hide) {
+            let record = Arc::make_mut(&mut self.record);
+            record.issued.iter_mut().for_each(|issued| _ = hide(&mut issued.source));
+            if let Some(failure) = &mut record.failure {
+                hide(&mut failure.source);
+                FOREIGN_SECRET_FAILURE.clone_into(&mut failure.reason);
+            }
+        }
+        self
     }
 }
 

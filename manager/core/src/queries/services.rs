@@ -69,6 +69,19 @@ impl Query for GetTask {
     }
 }
 
+/// Returns those of the tasks that exist, which for a scoped caller are those of its stacks.
+#[derive(Debug, Clone)]
+pub struct KeepKnownTasks(pub Vec<TaskId>);
+
+impl Query for KeepKnownTasks {
+    type Response = Vec<TaskId>;
+    const ANY_MANAGER_SERVES: bool = true;
+
+    fn execute(self, input: &QueryInput<'_>) -> Result<Vec<TaskId>, ApiError> {
+        Ok(self.0.into_iter().filter(|id| input.store.task(*id).is_some()).collect())
+    }
+}
+
 #[derive(Debug, Clone)]
 pub struct ListTagFollowers;
 
@@ -142,10 +155,13 @@ impl Query for GetFile {
 }
 
 pub(crate) fn file_view(store: &Store, file: &Arc<FileObject>) -> FileView {
-    let users = store.services_with_file(file.kind, &file.name);
-    let users = users.filter(|service| {
-        uses_file(&service.spec, file.kind, &file.name)
-            || lookup::is_route_secret(&service.spec, file.kind, &file.name)
+    let used_by = store.user_names(|store| {
+        let users = store.services_with_file(file.kind, &file.name);
+        let users = users.filter(|service| {
+            uses_file(&service.spec, file.kind, &file.name)
+                || lookup::is_route_secret(&service.spec, file.kind, &file.name)
+        });
+        users.map(|service| service.spec.name.clone()).collect()
     });
-    FileView { file: Arc::clone(file), used_by: users.map(|service| service.spec.name.clone()).collect() }
+    FileView { file: Arc::clone(file), used_by }
 }

@@ -5,27 +5,41 @@ mod changes;
 mod description_tests;
 mod events;
 mod format_13;
+mod owner;
 mod size_limit;
 mod spec_diff;
 
 use std::sync::Arc;
 
-use swarm_model::{Event, EventId, EventPayload, TaskRecord, Timestamp};
+use swarm_model::{Actor, Event, EventId, EventPayload, TaskRecord, Timestamp};
 
-use super::Store;
 use super::audit_trail::Audit;
+use super::{Action, Store};
 
-pub(super) use events::event_for_action;
 pub(crate) use size_limit::stored_changes;
 pub(crate) use spec_diff::{changed_fields, initial_fields};
+
+/// An event that is recorded after its action has succeeded.
+pub(super) struct PendingEvent {
+    pub payload: EventPayload,
+    /// The object's stack before the action. It applies if the action removes the object.
+    pub earlier_stack: Option<Arc<str>>,
+}
+
+pub(super) fn event_for_action(store: &Store, by: Option<&Actor>, action: &Action) -> Option<PendingEvent> {
+    let payload = events::event_for_action(store, by, action)?;
+    Some(PendingEvent { earlier_stack: store.stack_of_event(&payload), payload })
+}
 
 impl Store {
     pub fn audit(&self) -> &Audit {
         &self.tables.audit
     }
 
-    pub(super) fn record_event(&mut self, id: EventId, time: Timestamp, payload: EventPayload) {
-        self.tables.audit.push(Event { id, time, payload });
+    pub(super) fn record_event(&mut self, id: EventId, time: Timestamp, event: PendingEvent) {
+        let PendingEvent { payload, earlier_stack } = event;
+        let stack = self.stack_of_event(&payload).or(earlier_stack);
+        self.tables.audit.push(Event { id, time, payload, stack });
     }
 
     /// Returns a service's name. Consecutive events often belong to one service, so they share the allocation.

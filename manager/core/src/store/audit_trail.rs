@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use swarm_model::{Event, EventId, EventPayload, ObjectKind, Timestamp};
+use swarm_model::{Event, EventId, EventPayload, ObjectKind, Scope, Timestamp};
 
 use super::format_versions::{FormatGate, FormatGated};
 use super::table::Table;
@@ -27,6 +27,8 @@ pub(crate) struct Audit {
     pub(super) changes: EventRing,
     pub(super) tasks: EventRing,
     pub(super) nodes: EventRing,
+    /// With a scope, every read omits the events that are foreign to it.
+    pub(super) scope: Option<Arc<Scope>>,
 }
 
 /// A ring buffer of events in order, stored as numbered pages.
@@ -76,6 +78,14 @@ pub(crate) struct EventsEvicted {
 }
 
 impl Audit {
+    pub(super) fn limited_to(&self, scope: &Arc<Scope>) -> Self {
+        Self { scope: Some(Arc::clone(scope)), ..self.clone() }
+    }
+
+    fn is_visible(&self, event: &Event) -> bool {
+        self.scope.as_ref().is_none_or(|scope| event.is_visible_to(scope))
+    }
+
     pub fn last_event_id(&self) -> Option<EventId> {
         let last = |ring: &EventRing| {
             ring.get_max().and_then(|(_, (_, page))| page.events.last()).map(|event| event.id)
@@ -85,12 +95,13 @@ impl Audit {
 
     /// Returns the change events, newest first, without task and node events.
     pub fn latest_changes(&self) -> impl Iterator<Item = &Event> {
-        self.changes.newest_first()
+        self.changes.newest_first().filter(|event| self.is_visible(event))
     }
 
     /// Returns up to `limit` events that satisfy `matches`, newest first.
     pub fn latest_matching(&self, matches: impl Fn(&Event) -> bool, limit: usize) -> Vec<Event> {
         let rings = [&self.changes, &self.tasks, &self.nodes];
+        let matches = |event: &Event| matches(event) && self.is_visible(event);
         let found =
             rings.into_iter().flat_map(|ring| ring.newest_first().filter(|event| matches(event)).take(limit));
         let mut found: Vec<&Event> = found.collect();
@@ -107,8 +118,8 @@ impl Audit {
     }
 
     pub fn events(&self, query: &EventQuery) -> Result<Vec<Event>, EventsEvicted> {
-        let matches = |event: &&Event| query.kinds.is_empty() || query.kinds.contains(&event.kind());
         let includes = |kind| query.kinds.is_empty() || query.kinds.contains(&kind);
+        let matches = |event: &&Event| includes(event.kind()) && self.is_visible(event);
         let selected = [
             // Always search the change events, because they cover every object kind, e.g. `exec` into a task.
             (true, &self.changes),
@@ -220,7 +231,7 @@ mod tests {
                 detail: None,
             }))
         };
-        Event { id: EventId { index, position }, time: Timestamp::from_micros(index), payload }
+        Event { id: EventId { index, position }, time: Timestamp::from_micros(index), payload, stack: None }
     }
 
     fn indexes(

@@ -46,9 +46,10 @@ impl Store {
 
 impl<'a> ProxyPlacement<'a> {
     pub fn new(store: &'a Store, settings: &'a ProxySettings) -> Self {
-        let publishers = store.services().filter_map(|service| {
+        let whole = store.whole();
+        let publishers = whole.services().filter_map(|service| {
             let port = host_mode_port(&service.ports, settings)?;
-            let tasks = store.tasks_of_service(service.id).filter(|task| task.is_live());
+            let tasks = whole.tasks_of_service(service.id).filter(|task| task.is_live());
             Some(Publisher {
                 spec: &service.spec,
                 port,
@@ -75,7 +76,9 @@ impl<'a> ProxyPlacement<'a> {
             it.task_nodes.contains(&node.id)
                 || it.spec.task.placement.constraints.iter().all(|constraint| constraint.matches(node))
         })?;
-        Some(ProxyExclusion::Port { service: &publisher.spec.name, port: publisher.port })
+        let is_foreign = self.store.hides(&publisher.spec.labels);
+        let service = if is_foreign { "of another stack" } else { &publisher.spec.name };
+        Some(ProxyExclusion::Port { service, port: publisher.port })
     }
 
     /// Returns the nodes that run the proxy while any route exists, including those that are down.

@@ -9,6 +9,7 @@ use swarm_model::{
 };
 
 use super::indexes::Indexes;
+use super::scoped::ScopeLimit;
 use super::stored_object::{DecodeError, StoredObject, decode_singleton};
 use super::tables::{FORMAT_TABLE, Tables};
 use super::{Operators, RemovedNodes, ServiceRecord};
@@ -20,6 +21,8 @@ pub(crate) struct Store {
     pub(super) applied: u64,
     pub(super) tables: Tables,
     pub(super) indexes: Indexes,
+    /// Set only in the result of [`Self::limited_to`].
+    pub(super) limit: Option<Arc<ScopeLimit>>,
 }
 
 impl Store {
@@ -35,7 +38,7 @@ impl Store {
             tables.load(object)?;
         }
         tables.removed_services.rebuild_index();
-        Ok(Self { applied, indexes: Indexes::from_tables(&tables), tables })
+        Ok(Self { applied, indexes: Indexes::from_tables(&tables), tables, limit: None })
     }
 
     pub fn applied_index(&self) -> u64 {

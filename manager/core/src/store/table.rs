@@ -54,6 +54,12 @@ impl<R: Row> Table<R> {
         self.rows.insert(row.id().clone(), row);
     }
 
+    /// Returns a table with the rows that satisfy `keeps`.
+    pub fn filtered(&self, keeps: impl Fn(&R) -> bool) -> Self {
+        let rows = self.rows.iter().filter(|(_, row)| keeps(row)).map(|(id, row)| (id.clone(), row.clone()));
+        Self { rows: rows.collect(), unsaved_ids: OrdSet::new() }
+    }
+
     pub fn remove_row(&mut self, id: &R::Id) -> Option<R> {
         let row = self.rows.remove(id)?;
         self.unsaved_ids.insert(id.clone());

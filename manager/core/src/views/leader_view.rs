@@ -77,7 +77,11 @@ impl LeaderView<'_> {
     }
 
     pub fn node(&self, node: &Arc<Node>) -> NodeView {
-        let (reserved_resources, tasks) = self.plan_state.reserved_on_node(node.id);
+        let (reserved_resources, mut tasks) = self.plan_state.reserved_on_node(node.id);
+        if self.store.is_limited() {
+            let unfinished = self.store.tasks_on_node(node.id).filter(|task| task.outcome.is_none());
+            tasks = u32::try_from(unfinished.count()).unwrap_or(u32::MAX);
+        }
         NodeView {
             node: node.clone(),
             state: self.observed.fleet.state(node.id),
@@ -145,9 +149,9 @@ impl LeaderView<'_> {
             state: self.observed.fleet.state(*node),
             size: self.observed.volumes.size(*node, &volume.name),
         };
-        let services = self.store.volume_users(&volume.name);
+        let users = |store: &Store| store.volume_users(&volume.name).into_iter().map(str::to_owned).collect();
         VolumeView {
-            services: services.into_iter().map(str::to_owned).collect(),
+            services: self.store.user_names(users),
             copies: volume.nodes.iter().map(copy).collect(),
             active_move: volume.moving.as_ref().map(|moving| MoveView {
                 hostname: self.hostname(moving.to),

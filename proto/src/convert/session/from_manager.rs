@@ -23,7 +23,10 @@ messages! {
         managers,
     }
     LogSubscription { id, tasks as task_ids, follow, tail, since_micros as since, health_checks as checks, search }
-    LogSearch { service, task, stack, other_services, output, access_log, pattern, ignore_case, until_micros as until }
+    LogSearch {
+        service, task, stack, other_services, output, access_log, pattern, ignore_case, until_micros as until,
+        allowed_stacks,
+    }
     ShutdownResponse as DepartureAnswer { is_recorded as noted, blocking_tasks as waits_for, data_slots as data }
     VolumeOrders { version, moves: volume_map, deletions as delete: volume_map }
     TaskStreamCall { stream_id, task as task_id, manager, is_read_only as looks, source }

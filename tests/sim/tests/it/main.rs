@@ -32,6 +32,7 @@ mod restarts;
 mod root_rotation;
 mod route_rules;
 mod routes;
+mod scoped_reads;
 mod shared_hosts;
 mod shutdown_notices;
 mod sidecars;

@@ -9,6 +9,7 @@ use swarm_model::{
 };
 
 use super::StoreChange;
+use crate::store::audit::PendingEvent;
 use crate::store::{Store, stack_of};
 
 /// The maximum number of replicas for which the record of a removed mount stores the node with the data.
@@ -28,7 +29,7 @@ impl Store {
         at: Timestamp,
         by: Option<&Actor>,
         changed: &StoreChange,
-    ) -> Vec<EventPayload> {
+    ) -> Vec<PendingEvent> {
         let mut changes = ServiceChanges::default();
         if self.state_format() >= Unmount::MIN_STATE_FORMAT {
             self.collect_changes(changed, &mut changes);
@@ -54,7 +55,7 @@ impl Store {
             let (kind, verb, id) = (ObjectKind::Volume, "unmount".to_owned(), String::new());
             let (name, difference, detail) = (name.clone(), String::new(), Some(detail));
             let record = ChangeRecord { by: by.cloned(), kind, verb, id, name, difference, detail };
-            EventPayload::Change(Box::new(record))
+            PendingEvent { payload: EventPayload::Change(Box::new(record)), earlier_stack: None }
         };
         unmounted.into_iter().map(event).collect()
     }

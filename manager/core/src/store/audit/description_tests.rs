@@ -10,7 +10,8 @@ use swarm_model::{
     UpdateState, UpdateStatus,
 };
 
-use super::{changed_fields, event_for_action, stored_changes};
+use super::events::event_for_action;
+use super::{changed_fields, stored_changes};
 use crate::store::tests::{cluster, ingress_port, service, spec};
 use crate::store::{Action, Payload, ServiceUpdate, Store};
 

@@ -24,7 +24,7 @@ fn old_rows_of_every_table_decode_without_loss() {
         nodes,
         removed_nodes,
         operators: Operators { accounts, removed },
-        audit: Audit { changes, tasks: task_events, nodes: node_events },
+        audit: Audit { changes, tasks: task_events, nodes: node_events, scope: _ },
         services,
         removed_services,
         tasks,

@@ -41,8 +41,28 @@ impl LeaderView<'_> {
             && self.observed.expects_tunnel_to(node)
     }
 
+    fn forwards_logs(&self, node: NodeId) -> bool {
+        let tasks = self.store.tasks_on_node(node).filter(|task| task.outcome.is_none());
+        let mut drivers =
+            tasks.filter_map(|task| self.store.spec_of(task)?.task.container.log_driver.as_ref());
+        drivers.any(|driver| driver.forwards_logs())
+    }
+
     /// Pairs a fault with its message. Returns `None` if the affected peer or task is down or stopped anyway.
     fn describe_fault(&self, node: NodeId, fault: &NodeFault) -> Option<(NodeFault, String)> {
+        if self.store.is_limited() && fault.scope == FaultScope::Node {
+            // The agent's text may name another stack's log receiver, port or route.
+            let summary = match fault.check {
+                NodeCheck::Logs if !self.forwards_logs(node) => return None,
+                NodeCheck::Logs => Some("cannot forward the logs of a task on this node"),
+                NodeCheck::Network => Some("the node's network check fails"),
+                _ => None,
+            };
+            if let Some(summary) = summary {
+                let detail = format!("{summary}; an operator without a scope can see the cause");
+                return Some((NodeFault { detail: detail.clone(), ..*fault }, detail));
+            }
+        }
         let message = match fault.scope {
             FaultScope::Node if fault.check == NodeCheck::Raft => {
                 let peer =

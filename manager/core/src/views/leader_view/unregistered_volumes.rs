@@ -11,7 +11,7 @@ use crate::views::VolumeView;
 impl LeaderView<'_> {
     /// Returns the volumes whose name passes `filter`, by name. A slot's volume is listed even if its node is lost.
     pub fn unregistered_volumes(&self, filter: impl Fn(&str) -> bool) -> Vec<VolumeView> {
-        let is_listed = |name: &str| filter(name) && self.store.volume(name).is_none();
+        let is_listed = |name: &str| filter(name) && self.store.whole().volume(name).is_none();
         let mut found = BTreeMap::new();
         for (name, service, slot) in self.store.slot_volumes().filter(|(name, ..)| is_listed(name)) {
             let Some(node) = self.store.data_node(service, service.revision, slot) else { continue };
@@ -22,6 +22,10 @@ impl LeaderView<'_> {
             found.insert(name, (volume, Some((service.spec.name.clone(), slot))));
         }
         for (node, name) in self.observed.volumes.all_copies().filter(|(_, name)| is_listed(name)) {
+            // Only the data of a slot is known to belong to a stack.
+            if self.store.is_limited() && !found.contains_key(name) {
+                continue;
+            }
             let new = || (Volume::new(name.to_owned(), VolumeScope::PerNode), None);
             found.entry(name.to_owned()).or_insert_with(new).0.nodes.insert(node);
         }
