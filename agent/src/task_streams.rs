@@ -131,9 +131,7 @@ impl StreamContext {
         }
         let Some(task) = call.task else {
             return match begin.what {
-                Some(What::ExportVolume(request)) => {
-                    volume::export(self, request.name, call.source, halves).await
-                }
+                Some(What::ExportVolume(request)) => volume::export(self, request, call.source, halves).await,
                 Some(What::ImportVolume(request)) => volume::import(self, request, call.source, halves).await,
                 Some(What::RestoreVolume(request)) => {
                     backup::restore(self, request, call.source, halves).await
@@ -276,6 +274,7 @@ impl StreamContext {
         (inbound, outbound): StreamHalves,
         open: impl FnOnce(&Container) -> Result<ContainerSession, SessionError> + Send + 'static,
     ) -> Result<(), Status> {
+        let _awake = self.managers.keep_awake(&summary.assignment);
         let task_name = format!("{}.{}", summary.service_name, summary.slot);
         // Opening blocks for some milliseconds, or longer if a file system of the container hangs.
         let opened = match tokio::task::spawn_blocking(move || open(&container)).await {

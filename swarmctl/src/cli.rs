@@ -16,6 +16,7 @@ mod late_host;
 mod network;
 mod node;
 mod oidc;
+mod preview;
 mod provision;
 mod prune;
 mod registry;
@@ -57,6 +58,7 @@ pub use file::{FileCommand, FileUpdateArgs};
 pub use image::ImageCommand;
 pub use network::{CreateNetworkArgs, NetworkCommand, NetworkOption};
 pub use node::{Availability, DrainArgs, NodeChange, NodeCommand, Role};
+pub use preview::PreviewArgs;
 pub use provision::{
     AddNodeArgs, CreateClusterArgs, MaintainArgs, NewHostsArgs, RebootPolicy, UpgradeClusterArgs,
 };

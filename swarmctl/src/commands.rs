@@ -132,6 +132,7 @@ pub async fn run(cli: Cli) -> Result<ExitCode> {
 }
 
 async fn dispatch(client: &Client, mut command: Command, place: &SelectedCluster) -> Result<ExitCode> {
+    stack::preview::qualify_names(client, &mut command).await?;
     short_names::expand(client, &mut command).await;
     match command {
         Command::Cluster(command) => cluster::run(client, command).await?,

@@ -112,6 +112,23 @@ fn unsupported_failure(service: &str) -> Failure {
         .hint("upgrade swarmd on all nodes, then repeat the command")
 }
 
+/// Fails if the managers would deploy a preview as an ordinary stack, which never expires.
+pub async fn require_previews(client: &Client, stack: &str) -> Result<()> {
+    require_format(client, swarm_model::Preview::FORMAT, "previews").await?;
+    // Managers that know previews reject this one, because it has no name.
+    let spec =
+        v1::StackSpec { name: stack.to_owned(), preview: Some(Default::default()), ..Default::default() };
+    let probe =
+        v1::DeployStackRequest { spec: Some(spec), dry_run: true, keep_removed: true, ..Default::default() };
+    match client.stacks().deploy(probe).await {
+        Ok(_) => Err(Failure::failed("the managers do not support previews")
+            .cause("the managers run an older version than this swarmctl; nothing was changed")
+            .hint("upgrade swarmd on all nodes, then repeat the command")),
+        Err(status) if crate::client::is_transient(&status) => Err(status.into()),
+        Err(_) => Ok(()),
+    }
+}
+
 /// Fails unless the cluster state has at least the format version that `feature` needs.
 pub async fn require_format(client: &Client, format: u32, feature: &str) -> Result<()> {
     if state_format(client).await? < Some(format) {

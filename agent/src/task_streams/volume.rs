@@ -21,6 +21,7 @@ use tonic::{Status, Streaming};
 use super::{Rejection, StreamContext, StreamHalves, reject, send_last_reply, send_message, start_rejection};
 use crate::executor::Executor;
 use crate::volumes::host_path::{self, ReadableVolume, StagedReplacement};
+use crate::volumes::snapshot::Snapshot;
 use crate::volumes::{LockPurpose, archive, create_volumes_directory, import_staging_name};
 
 /// The maximum number of archive chunks queued between the packing thread and the stream.
@@ -28,19 +29,30 @@ const MAX_QUEUED_CHUNKS: usize = 4;
 
 pub async fn export(
     node: &StreamContext,
-    name: String,
+    request: wire::ExportVolume,
     source: Option<HostSource>,
     (mut inbound, outbound): StreamHalves,
 ) -> Result<(), Status> {
+    let wire::ExportVolume { name, group, node: _ } = request;
+    let group = group.map(|group| node.backup_groups.join(Some(group), 0, &node.executor));
     let volume = match node.open_volume(&name, source).await {
         Ok(volume) => volume,
         Err(rejection) => return reject((inbound, outbound), rejection).await,
     };
     send_started(node, &name, &outbound).await;
     let (chunks, mut archive) = mpsc::channel(MAX_QUEUED_CHUNKS);
-    let packing = tokio::task::spawn_blocking(move || {
-        archive::pack(volume.path(), io::BufWriter::with_capacity(CHUNK_BYTES, ChunkWriter(chunks)))
-    });
+    let packing = async move {
+        let snapshot = match group {
+            Some(group) => Some(group.snapshot(name, volume.clone(), 0).await),
+            None => None,
+        };
+        let output = io::BufWriter::with_capacity(CHUNK_BYTES, ChunkWriter(chunks));
+        tokio::task::spawn_blocking(move || match snapshot {
+            Some(snapshot) => pack_consistent(snapshot, output),
+            None => archive::pack(volume.path(), output),
+        })
+        .await
+    };
     let window = Window::default();
     let (send_window, sender) = (window.clone(), outbound.clone());
     let sending = tokio::spawn(async move {
@@ -63,6 +75,15 @@ pub async fn export(
         }
     };
     send_result(packed.unwrap_or_else(|error| Err(io::Error::other(error))), (inbound, outbound)).await
+}
+
+fn pack_consistent(snapshot: Result<Snapshot, String>, output: impl io::Write) -> io::Result<()> {
+    match snapshot.as_ref().map(|snapshot| (&snapshot.path, &snapshot.inconsistency)) {
+        Ok((path, None)) => archive::pack(path, output),
+        Ok((_, Some(reason))) | Err(reason) => {
+            Err(io::Error::other(format!("cannot make a consistent copy: {reason}")))
+        }
+    }
 }
 
 /// Replaces the volume's content with the incoming archive.

@@ -17,6 +17,7 @@ mod network;
 mod placement_groups;
 mod ports;
 mod pre_start;
+mod preview;
 mod reference_page;
 mod routes;
 mod service;
@@ -28,6 +29,7 @@ mod x_swarm;
 pub use anonymous_volumes::ANONYMOUS_LABEL;
 pub use build::Build;
 pub use local_files::is_upload_name;
+pub use preview::short_image_name;
 pub use reference_page::reference_page;
 pub use shared_objects::SECRET_COMMAND_LABEL;
 
@@ -61,6 +63,8 @@ pub struct Stack {
     pub notes: Vec<Note>,
     /// The mounted project paths, by absolute path.
     pub project_paths: BTreeMap<String, ProjectPath>,
+    /// For a preview, its own tag for each [`short_image_name`] that the project builds.
+    pub preview_images: BTreeMap<String, String>,
     /// Each service's `volumes_from` data for [`Self::resolve_volumes`], by its name in the Compose files.
     mount_sources: BTreeMap<String, MountSources>,
 }
@@ -275,8 +279,16 @@ impl Stack {
         network::choose_primary_networks(project, &mut stack);
         network::add_link_aliases(project, &mut stack);
         stack.backups = backups::read(project, &shared, &stack)?;
+        if let Some(preview) = &project.preview {
+            preview::derive(&mut stack, project, preview)?;
+        }
         stack.drop_unused_files();
-        for (name, member) in &mut stack.services {
+        stack.normalize_and_validate(project)?;
+        Ok(stack)
+    }
+
+    fn normalize_and_validate(&mut self, project: &Project) -> Result<(), Error> {
+        for (name, member) in &mut self.services {
             member.spec.normalize();
             let service = member.pre_start_of.as_ref().unwrap_or(name);
             let Some((_, node)) = project.entries("services").find(|(name, _)| *name == service) else {
@@ -292,7 +304,7 @@ impl Stack {
             };
             member.spec.validate().map_err(invalid)?;
         }
-        Ok(stack)
+        Ok(())
     }
 
     /// Drops the secrets and configs that no service uses, e.g. secrets that are only for builds.

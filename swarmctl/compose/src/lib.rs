@@ -30,11 +30,13 @@ mod value_kind;
 mod contradictions;
 mod environment;
 mod implied_defaults;
+mod preview;
 mod references;
 mod run_mounts;
 mod selection;
 
 mod budget;
+mod hash;
 mod paths;
 
 pub mod cluster;
@@ -45,6 +47,7 @@ use swarm_model::units;
 pub use budget::MAX_FILE_BYTES;
 pub use error::Error;
 pub use interpolate::Variables;
+pub use preview::{Preview, PreviewOptions};
 pub use project::{LoadOptions, Project, open};
 pub use run_mounts::{RunMount, RunMounts, RunSource};
 pub use value_kind::OutputFormat;

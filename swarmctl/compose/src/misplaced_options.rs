@@ -25,8 +25,9 @@ pub const X_SWARM_OPTIONS: &[&str] = &[
 const GENERIC_OPTIONS: [&str; 2] = ["ports", "schedule"];
 const GENERIC_ROUTE_KEYS: [&str; 2] = ["protocol", "timeout"];
 const EXTENSION_KEY: &str = "x-swarm";
-/// The only option of a volume's `x-swarm`, and of the top-level `x-swarm`.
+/// The only option of a volume's `x-swarm`.
 const BACKUP_OPTION: &str = "backup";
+const TOP_LEVEL_OPTIONS: [&str; 2] = [BACKUP_OPTION, "preview"];
 pub const BACKUP_ADVICE: &str = "write `x-swarm: {backup: …}` directly under a volume, or at the top level";
 /// The maximum edit distance between a misspelling and [`EXTENSION_KEY`].
 const MAX_TYPOS: usize = 2;
@@ -89,9 +90,18 @@ fn visit<'a>(document: &Node, node: &'a Node, path: &mut Vec<&'a str>, found: &m
 
 /// Returns the fix for the extension `name` under `path`, or `None` if it is in effect or meant for another tool.
 fn suggest_fix(path: &[&str], name: &str, value: &Node) -> Option<String> {
-    if name == EXTENSION_KEY && matches!(path, [] | ["volumes", _]) && value.get(BACKUP_OPTION).is_some() {
-        let fix = || format!("only `{BACKUP_OPTION}` takes effect here; move the other keys to a service");
-        return (children(value).count() > 1).then(fix);
+    let options: &[&str] = match path {
+        [] => &TOP_LEVEL_OPTIONS,
+        ["volumes", _] => &[BACKUP_OPTION],
+        _ => &[],
+    };
+    let valid: Vec<&str> = options.iter().copied().filter(|option| value.get(option).is_some()).collect();
+    if name == EXTENSION_KEY && !valid.is_empty() {
+        let verb = if valid.len() == 1 { "takes" } else { "take" };
+        let fix = || {
+            format!("only `{}` {verb} effect here; move the other keys to a service", valid.join("` and `"))
+        };
+        return (children(value).count() > valid.len()).then(fix);
     }
     // The translation rejects the unknown keys of a service's `x-swarm`.
     if is_meant_for_backups(name, value) && !(name == EXTENSION_KEY && matches!(path, ["services", _])) {

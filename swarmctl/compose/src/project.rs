@@ -10,6 +10,7 @@ use crate::interpolate::Variables;
 use crate::keys::APPLICATION;
 use crate::load::{Loader, SourceFile};
 use crate::misplaced_options::MisplacedOption;
+use crate::preview::{Preview, PreviewOptions};
 use crate::run_mounts::{RunMount, RunMounts};
 use crate::value_kind::{OutputFormat, PrintableValue, Scope};
 use crate::yaml_node::{Map, Node, Value};
@@ -37,6 +38,8 @@ pub struct LoadOptions {
     pub env_files: Vec<String>,
     pub active_profiles: Vec<String>,
     pub run_mounts: RunMounts,
+    /// Loads the project as this preview, which has its own project name.
+    pub preview: Option<PreviewOptions>,
 }
 
 #[derive(Debug, Clone)]
@@ -58,6 +61,7 @@ pub struct Project {
     pub variables: Variables,
     /// The variables that have neither a value nor a default, and were expanded to empty strings.
     pub unset_variables: BTreeSet<String>,
+    pub preview: Option<Preview>,
     /// The mounts that `compose run -v` added to the service that it runs.
     pub run_mounts: Vec<RunMount>,
     /// The names of all secrets in the files, including those that no selected service uses.
@@ -81,13 +85,21 @@ pub fn open(request: &LoadOptions, files: &dyn Files) -> Result<Project, Error> 
     let budget = &loader.budget;
     let mut scope = Scope { directory: found.directory, variables: found.variables, files, budget };
     let (name, has_explicit_name) = project_name(request, &found.files, &loader, &scope)?;
+    let load_preview = |options| Preview::load(options, &name, &found.files, &loader, &mut scope);
+    let mut preview = request.preview.as_ref().map(load_preview).transpose()?;
+    let name = preview.as_ref().map_or(name, Preview::stack);
     scope.variables.insert("COMPOSE_PROJECT_NAME".to_owned(), name.clone());
     let mut application = loader.load(&found.files, &scope, &[])?;
     implied_defaults::normalise(&mut application, &name)?;
     let run_mounts = request.run_mounts.apply(&mut application, &request.directory, &scope)?;
+    if let Some(preview) = &mut preview {
+        preview.detach_objects(&mut application);
+    }
     let mut project = Project {
         project_name: name,
-        has_explicit_name,
+        // The runs of a CI job deploy one preview from different machines and directories.
+        has_explicit_name: has_explicit_name || preview.is_some(),
+        preview,
         file: found.files.first().map(|text| text.path.clone()).unwrap_or_default(),
         declared_secrets: application.entries_of("secrets").map(|(name, _)| name.clone()).collect(),
         secret_outputs: BTreeMap::new(),

@@ -1,16 +1,27 @@
 //! Maps Docker's spellings of a command to the command that implements it.
 
 use super::{
-    Command, ComposeArgs, ComposeCommand, ContainerCommand, ImageCommand, ProjectArgs, RegistryCommand,
-    ServiceCommand, StackCommand,
+    Command, ComposeArgs, ComposeCommand, ContainerCommand, ImageCommand, LogsArgs, ProjectArgs,
+    RegistryCommand, ServiceCommand, StackCommand,
 };
 
 impl Command {
     /// Returns the command that `self` is an alias of, or `self`.
     pub fn canonical(self) -> Self {
         match self {
+            Self::Ps(ps) | Self::Container(ContainerCommand::Ls(ps)) if ps.preview.is_some() => in_preview(
+                ps.preview.clone(),
+                ComposeCommand::Ps { services: Vec::new(), names_only: false, ps },
+            ),
             Self::Ps(args) => Self::Container(ContainerCommand::Ls(args)),
-            Self::Logs(args) => Self::Service(Box::new(ServiceCommand::Logs(args))),
+            Self::Logs(args) => Self::Service(Box::new(ServiceCommand::Logs(args))).canonical(),
+            Self::Service(command) => match *command {
+                ServiceCommand::Logs(LogsArgs { target, preview: preview @ Some(_), lines }) => {
+                    let services = Some(target).into_iter().filter(|name| !name.is_empty()).collect();
+                    in_preview(preview, ComposeCommand::Logs { services, lines, _no_color: false })
+                }
+                other => Self::Service(Box::new(other)),
+            },
             Self::Images { name, list } => Self::Image(ImageCommand::Ls { name, list }),
             Self::Build(args) => Self::Image(ImageCommand::Build(args)),
             Self::Pull { image, quiet } => Self::Image(ImageCommand::Pull { image, quiet }),
@@ -31,6 +42,13 @@ impl Command {
 
 fn to_compose_command(command: ComposeCommand) -> Command {
     Command::Compose(Box::new(ComposeArgs { project: ProjectArgs::default(), command }))
+}
+
+fn in_preview(preview: Option<String>, command: ComposeCommand) -> Command {
+    Command::Compose(Box::new(ComposeArgs {
+        project: ProjectArgs { preview, ..ProjectArgs::default() },
+        command,
+    }))
 }
 
 fn resolve_compose_alias(ComposeArgs { project, command }: ComposeArgs) -> Command {
@@ -64,6 +82,13 @@ mod tests {
     }
 
     #[test]
+    fn incomplete_preview_flags_are_rejected() {
+        for line in ["swarmctl up --preview=", "swarmctl up --preview a --ttl 0", "swarmctl logs"] {
+            assert!(Cli::read(line.split(' ').map(Into::into)).is_err(), "{line}");
+        }
+    }
+
+    #[test]
     fn aliases_parse_to_their_commands() {
         let parsed = |line: &str| {
             let words = format!("swarmctl {line}");
@@ -79,6 +104,11 @@ mod tests {
             ("stop", "compose stop"),
             ("kill -s HUP", "compose kill -s HUP"),
             ("logout", "registry logout"),
+            ("ps --preview a", "compose --preview a ps"),
+            ("logs --preview a", "compose logs --preview a"),
+            ("service logs --preview a web", "compose --preview a logs web"),
+            ("compose --preview a down", "down --preview a"),
+            ("compose exec --preview a web sh", "compose --preview a exec web sh"),
             ("compose -f a -p shop up -d -f b web", "up -f a -f b -p shop -d web"),
             ("compose -p shop down -v", "down -p shop -v"),
             ("compose --profile jobs config --services", "stack config --profile jobs --services"),

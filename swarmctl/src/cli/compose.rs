@@ -296,5 +296,7 @@ impl ProjectArgs {
         self.profile.splice(..0, outer.profile);
         self.project_directory = self.project_directory.take().or(outer.project_directory);
         self.project_name = self.project_name.take().or(outer.project_name);
+        self.preview = self.preview.take().or(outer.preview);
+        self.preview_domain = self.preview_domain.take().or(outer.preview_domain);
     }
 }

@@ -20,6 +20,9 @@ pub struct PsArgs {
     /// Also show pending and ended tasks
     #[arg(short, long)]
     pub all: bool,
+    /// Show only this preview of the Compose project in this directory
+    #[arg(long, value_parser = super::preview::parse_preview_name, value_name = "NAME")]
+    pub preview: Option<String>,
     #[command(flatten)]
     pub list: ListArgs,
 }

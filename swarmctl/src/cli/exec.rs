@@ -29,6 +29,9 @@ pub struct ExecArgs {
     /// Keys that detach from the command and leave it running
     #[arg(long, value_name = "KEYS", default_value = "ctrl-p,ctrl-q")]
     pub detach_keys: DetachKeys,
+    /// Use this preview of the Compose project in this directory
+    #[arg(long, value_parser = super::preview::parse_preview_name, value_name = "NAME")]
+    pub preview: Option<String>,
     /// Task name (web.2), task ID, or a service with one task
     pub task: String,
     #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]

@@ -156,7 +156,11 @@ pub struct RelocateArgs {
 #[derive(Debug, Args)]
 pub struct LogsArgs {
     /// Service or task, which may have been removed
+    #[arg(required_unless_present = "preview", default_value = "", hide_default_value = true)]
     pub target: String,
+    /// Show this preview of the Compose project in this directory; without TARGET, all of its services
+    #[arg(long, value_parser = super::preview::parse_preview_name, value_name = "NAME")]
+    pub preview: Option<String>,
     #[command(flatten)]
     pub lines: LogDisplayArgs,
 }

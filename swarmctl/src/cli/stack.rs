@@ -2,14 +2,16 @@
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::{FormatArgs, ListArgs, LogDisplayArgs, S3Args, StopTimeout, WaitArgs};
+use super::preview::parse_preview_name;
+use super::{FormatArgs, ListArgs, LogDisplayArgs, PreviewArgs, S3Args, StopTimeout, WaitArgs};
 use crate::parse;
 
 const UP_HELP: &str = "Examples:
   swarmctl up                                       # compose.yaml in this or a parent directory
   swarmctl up web                                   # one service and its dependencies
   swarmctl up -f compose.yaml -f production.yaml --scale web=3
-To preview the changes: swarmctl stack plan";
+  swarmctl up --preview pr-42 --ttl 72h             # a temporary copy; prints its URL
+To see the changes first: swarmctl stack plan";
 
 const DOWN_HELP: &str = "Examples:
   swarmctl down              # keeps the volumes for the next swarmctl up
@@ -216,6 +218,8 @@ pub struct StackSpecArgs {
     /// If an uploaded directory was replaced locally, keep the data in its volume and copy only the edited files
     #[arg(long)]
     pub merge_local_files: bool,
+    #[command(flatten)]
+    pub preview: PreviewArgs,
     #[arg(skip)]
     pub up: UpOptions,
 }
@@ -311,6 +315,15 @@ pub struct ProjectArgs {
     /// Project name [default: the file's name key, or the directory name]
     #[arg(short, long, value_name = "NAME")]
     pub project_name: Option<String>,
+    /// Use this preview, a temporary copy of the project with its own host, images and data, e.g. pr-42 or a branch name
+    #[arg(long, global = true, value_parser = parse_preview_name, value_name = "NAME")]
+    pub preview: Option<String>,
+    /// Serve the preview at STACK-NAME.DOMAIN [default: x-swarm.preview.domain, else at NAME.HOST]
+    #[arg(long, value_name = "DOMAIN")]
+    pub preview_domain: Option<String>,
+    /// The settings of the preview other than its name and domain.
+    #[arg(skip)]
+    pub preview_options: swarm_compose::PreviewOptions,
     #[arg(skip)]
     pub run_mounts: swarm_compose::RunMounts,
 }

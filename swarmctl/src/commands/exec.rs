@@ -61,7 +61,8 @@ struct SessionOptions {
 }
 
 pub async fn exec(client: &Client, args: ExecArgs) -> Result<ExitCode> {
-    let ExecArgs { interactive, tty, no_tty, user, workdir, env, detach_keys, task, command } = args;
+    let ExecArgs { interactive, tty, no_tty, user, workdir, env, detach_keys, task, command, preview: _ } =
+        args;
     let interactive = interactive || no_tty;
     if tty && interactive && !std::io::stdin().is_terminal() {
         return Err(Failure::usage("cannot use -t: stdin is not a terminal").hint("retry without -t"));

@@ -13,6 +13,7 @@ mod local_files;
 mod name_clash;
 mod note_filter;
 mod one_off;
+pub mod preview;
 mod print_changes;
 mod progress;
 mod project;
@@ -51,7 +52,8 @@ pub async fn up(client: &Client, args: UpArgs) -> Result<ExitCode> {
     deploy::up(client, &deploy, &services, until).await.map(|_| ExitCode::SUCCESS)
 }
 
-pub async fn down(client: &Client, args: DownArgs) -> Result<()> {
+pub async fn down(client: &Client, mut args: DownArgs) -> Result<()> {
+    args.volumes |= args.project.preview.is_some();
     // With a project name, the Compose files are not read: they may be on another machine, or deleted.
     let name = resolve_name(client, args.project.project_name.clone(), &args.project).await?;
     if args.stop.stop_timeout.is_some() {
@@ -113,13 +115,16 @@ async fn open_for_deployment(
     stack_args: &StackSpecArgs,
     services: &[String],
 ) -> Result<swarm_compose::Project> {
-    let mut project = open_selected(&stack_args.project, services)?;
+    let mut project = open_selected(&preview::project_args(client, stack_args).await?, services)?;
     if stack_args.up.no_deps {
         project.skip_dependencies(services);
     }
     secret_commands::check_deployed(client, &project, &stack_args.secrets).await?;
     secret_commands::run(&mut project, &stack_args.secrets).await?;
-    one_off::mounts::create_missing_volumes(client, &project).await?;
+    // A preview declares these volumes as its own.
+    if project.preview.is_none() {
+        one_off::mounts::create_missing_volumes(client, &project).await?;
+    }
     Ok(project)
 }
 
@@ -141,8 +146,16 @@ async fn get(client: &Client, name: Option<String>) -> Result<v1::Stack> {
     Ok(client.stacks().get(v1::GetStackRequest { name }).await?.into_inner())
 }
 
-/// Returns `name`, or without it the name of the Compose project that `here` selects.
+/// Returns `name`, or without it the name of the Compose project that `here` selects. With `--preview`, returns the
+/// stack of that project's preview.
 pub async fn resolve_name(client: &Client, name: Option<String>, here: &ProjectArgs) -> Result<String> {
+    if let Some(preview) = &here.preview {
+        let stack = match name {
+            Some(of) => swarm_model::Preview::stack_name(&of, preview),
+            None => project::open(here)?.project_name,
+        };
+        return preview::find(client, &stack, preview).await.map(|_| stack);
+    }
     if let Some(name) = name {
         return Ok(name);
     }

@@ -4,8 +4,8 @@ use clap::{Parser, Subcommand};
 use swarm_runtime::allocator::Allocator;
 use swarm_tests::bench::{
     backup, balance, build, commit, dashboard, docker_api, exec, failover, fleet, idle, ingress, logs, moves,
-    network, node_loss, overview, peer_distribution, ready, scheduler, secret, shop, start, store, submit,
-    up, volume, wake,
+    network, node_loss, overview, peer_distribution, preview, ready, scheduler, secret, shop, start, store,
+    submit, up, volume, wake,
 };
 use tracing_subscriber::EnvFilter;
 
@@ -76,6 +76,8 @@ enum Benchmark {
     Up(up::Options),
     /// `service create` and `update` of three replicas with `--wait-until ready`, against Docker Swarm (root)
     Ready(ready::Options),
+    /// Time until a preview of five services serves HTTPS; what 100 sleeping and expired previews leave behind (root)
+    Preview(preview::Options),
     /// Time to the first byte of a sleeping service, against `docker start`; starts and errors in a burst (root)
     Wake(wake::Options),
     /// The example's shop under load: deployments, lost hosts, a move of its database, a power cut; lost orders (root)
@@ -125,6 +127,7 @@ fn main() -> anyhow::Result<()> {
         Benchmark::Ingress(options) => ingress::run(options)?,
         Benchmark::Steady(options) => fleet::steady::run(options)?,
         Benchmark::Up(options) => up::run(options)?,
+        Benchmark::Preview(options) => preview::run(options)?,
         Benchmark::Ready(options) => ready::run(options)?,
         Benchmark::Wake(options) => wake::run(options)?,
         Benchmark::Shop(options) => shop::run(options)?,

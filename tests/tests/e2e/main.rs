@@ -44,6 +44,7 @@ mod options;
 mod outdated_volumes;
 mod planned_downtime;
 mod ports;
+mod previews;
 mod primary_network;
 mod privileges;
 mod proxy_nodes;

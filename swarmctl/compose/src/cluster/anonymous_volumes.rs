@@ -6,9 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_model::{Mount, MountKind, OnNodeLoss, ServiceMode, ServiceSpec, UpdateOrder};
 
-use super::local_files::{fnv1a, is_within};
+use super::local_files::is_within;
 use super::{Note, NoteSubject, Stack, StackService, Volume, volumes_from};
 use crate::error::Error;
+use crate::hash::fnv1a;
 
 /// The label of a named volume that replaces an anonymous one. Its value is the service's name.
 pub const ANONYMOUS_LABEL: &str = swarm_model::Stack::ANONYMOUS_LABEL;

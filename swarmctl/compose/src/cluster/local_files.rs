@@ -10,6 +10,7 @@ use swarm_model::{FileKey, FileKind, FileTarget, FileUse, Mount, MountKind, chec
 use super::draft::{LocalMount, ServiceDraft};
 use super::local_tree::{LocalTree, MountedPath};
 use super::{Content, File, LocalPathKind, Note, NoteSubject, Permissions, ProjectPath, Stack, volumes_from};
+use crate::hash::fnv1a;
 use crate::paths;
 use crate::project::Project;
 
@@ -259,9 +260,4 @@ pub fn is_upload_name(project: &Project, source: &str, candidate: &str) -> bool 
     [false, true].iter().any(|is_home| {
         object_name(&project.project_name, &portable_path(project, source, *is_home)) == candidate
     })
-}
-
-/// A hash that is the same on every machine and in every version.
-pub fn fnv1a(text: &str) -> u32 {
-    text.bytes().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193))
 }

@@ -7,11 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use swarm_model::{Mount, MountKind};
 
 use super::draft::read_strings;
-use super::local_files::{fnv1a, is_within};
+use super::local_files::is_within;
 use super::local_tree::LocalTree;
 use super::mounts::creates_source;
 use super::shared_objects::SharedObjects;
 use super::{Note, NoteSubject};
+use crate::hash::fnv1a;
 use crate::project::Project;
 use crate::run_mounts;
 use crate::yaml_node::Node;

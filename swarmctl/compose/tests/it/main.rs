@@ -9,6 +9,7 @@ mod interface;
 mod load_policy;
 mod misplaced_options;
 mod peer;
+mod preview;
 mod route_rules;
 mod routes;
 mod run_mounts;

@@ -87,7 +87,8 @@ pub async fn export(client: &Client, name: String, node: String) -> Result<()> {
         return Err(Failure::usage("cannot write a tar archive to a terminal")
             .hint(format!("swarmctl volume export {name} > {name}.tar")));
     }
-    let stream = open_stream(client, "", What::ExportVolume(v1::ExportVolume { name, node })).await?;
+    let stream =
+        open_stream(client, "", What::ExportVolume(v1::ExportVolume { name, node, group: None })).await?;
     receive_archive(stream, |mut archive| io::copy(&mut archive, &mut io::stdout()).map(drop)).await
 }
 
@@ -133,6 +134,37 @@ pub async fn import_if_empty(
     send_archive(open_stream(client, "", What::ImportVolume(volume)).await?, pack).await
 }
 
+/// An import that its node has accepted. The volume is unchanged unless the whole archive arrives.
+pub struct VolumeImport(CopyStream);
+
+impl VolumeImport {
+    pub async fn open(client: &Client, request: v1::ImportVolume) -> Result<Self> {
+        let mut stream = open_stream(client, "", What::ImportVolume(request)).await?;
+        match stream.inbound.message().await?.and_then(|message| message.message) {
+            Some(TaskReply::Begun(_)) => Ok(Self(stream)),
+            Some(TaskReply::Refused(refused)) => Err(Failure::failed(refused.reason)),
+            _ => Err(disconnected_error()),
+        }
+    }
+
+    /// Relays the archive of another volume.
+    pub async fn fill_from(self, client: &Client, request: v1::ExportVolume) -> Result<()> {
+        let (Self(mut import), mut export) =
+            (self, open_stream(client, "", What::ExportVolume(request)).await?);
+        let window = import.flow_window.clone();
+        while let Some(chunk) = export.next_chunk().await? {
+            tokio::select! {
+                () = window.acquire() => send_to_task(&import.outbound, TaskRequest::Input(chunk)).await,
+                ended = import.next_chunk() => return ended.and(Err(disconnected_error())),
+            }
+            export.acknowledge().await;
+        }
+        send_to_task(&import.outbound, TaskRequest::InputEnd(InputEnd {})).await;
+        while import.next_chunk().await?.is_some() {}
+        Ok(())
+    }
+}
+
 pub async fn copy_volume_to_host(client: &Client, request: v1::CopyVolumeToHost) -> Result<()> {
     open_stream(client, "", What::CopyVolumeToHost(request)).await?.next_chunk().await.map(drop)
 }
@@ -144,7 +176,7 @@ pub async fn read_volume(
     read: impl FnOnce(&mut dyn Read) -> io::Result<()> + Send + 'static,
 ) -> Result<()> {
     let stream =
-        open_stream(client, "", What::ExportVolume(v1::ExportVolume { name, node: String::new() })).await?;
+        open_stream(client, "", What::ExportVolume(v1::ExportVolume { name, ..Default::default() })).await?;
     receive_archive(stream, |mut archive| read(&mut archive)).await
 }
 

@@ -10,12 +10,12 @@ use std::process::ExitCode;
 
 use super::super::{logs, stop_and_start, stop_timeout};
 use super::images::{self, BuildPurpose};
-use super::{local_files, one_off, project};
+use super::{local_files, one_off, preview, project};
 use crate::cli::{
     ComposeArgs, ComposeBuildArgs, ComposeCommand, ComposeRestartArgs, KillArgs, ProjectArgs, StopArgs,
 };
 use crate::client::Client;
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 use deployed::{DeployedServices, full_names};
 
 pub async fn run(client: &Client, ComposeArgs { project, command }: ComposeArgs) -> Result<ExitCode> {
@@ -45,6 +45,12 @@ pub async fn run(client: &Client, ComposeArgs { project, command }: ComposeArgs)
             super::refresh::kill(client, &project, &names, &signal, &target.wait).await?;
         }
         ComposeCommand::Run(args) => return one_off::run(client, project, &args).await,
+        ComposeCommand::Pull(_) if project.preview.is_some() => {
+            return Err(Failure::usage(
+                "compose pull does not support --preview, because stacks share pulled images",
+            )
+            .hint("swarmctl up --preview NAME --pull always"));
+        }
         ComposeCommand::Pull(args) => pull::run(client, &project, &args).await?,
         ComposeCommand::Cp(args) => in_tasks::copy(client, &project, args).await?,
         ComposeCommand::Port(args) => in_tasks::port(client, &project, &args).await?,
@@ -83,5 +89,7 @@ async fn build(client: &Client, project: &ProjectArgs, args: &ComposeBuildArgs) 
         let arguments = args.build_arg.iter().flatten().filter_map(|argument| argument.split_once('='));
         build.arguments.extend(arguments.map(|(name, value)| (name.to_owned(), value.to_owned())));
     }
+    let current = preview::check(client, &project).await?;
+    preview::Reservation::new(client, &project, current, None).await?;
     images::build(client, &mut stack, BuildPurpose::Store, args.quiet).await
 }

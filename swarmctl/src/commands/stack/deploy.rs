@@ -3,13 +3,15 @@
 use std::process::ExitCode;
 use std::time::Instant;
 
-use swarm_compose::cluster;
+use swarm_compose::{Preview, Project, cluster};
 use swarm_proto::v1;
 
+use super::host_directories::HostPathActions;
 use super::images::BuildPurpose;
+use super::preview::{self, DataCopy, Reservation};
 use super::progress::{FollowUntil, Rollout};
 use super::seed_volumes::edits::PendingEdits;
-use super::seed_volumes::{self, VolumeSeed, Workspace};
+use super::seed_volumes::{self, VolumeSeed, Volumes, Workspace};
 use super::{deploy_request, host_directories, images, name_clash, note_filter, print_changes, progress};
 use crate::cli::{DeployArgs, Pull, StackSpecArgs, WaitArgs};
 use crate::client::Client;
@@ -36,6 +38,16 @@ struct PreparedDeployment {
     traefik_warning: Option<String>,
     /// Services whose file sets `update_config.monitor`.
     monitored_services: Vec<String>,
+    preview: Option<Preview>,
+    data_copy: Option<DataCopy>,
+}
+
+/// A project as a stack whose images are not built yet, and the volumes that the translation assumed.
+struct Translation {
+    project: Project,
+    stack: cluster::Stack,
+    host_paths: HostPathActions,
+    volumes: Volumes,
 }
 
 pub async fn plan(
@@ -115,6 +127,8 @@ async fn apply(
 ) -> Result<v1::StackSpec> {
     let DeployArgs { stack_args, keep_failed, wait, .. } = args;
     let started = Instant::now();
+    let mut prepared = prepare(client, stack_args, services, BuildPurpose::Deployment, wait.quiet).await?;
+    print_summary(&mut prepared, wait.quiet);
     let PreparedDeployment {
         mut request,
         current,
@@ -122,35 +136,30 @@ async fn apply(
         volume_seeds,
         edits,
         new_upload_volumes,
-        mut notes,
-        traefik_warning,
         monitored_services,
-    } = prepare(client, stack_args, services, BuildPurpose::Deployment, wait.quiet).await?;
+        preview,
+        data_copy,
+        ..
+    } = prepared;
     let spec = request.spec.clone().unwrap_or_default();
-    let is_unchanged = changes.is_empty() && volume_seeds.is_empty();
+    // Even an unchanged deployment renews the expiry of a preview.
+    let is_unchanged = changes.is_empty() && volume_seeds.is_empty() && preview.is_none();
+    // A new preview must not roll back to its revision without services, which would delete the failed tasks' logs.
+    let is_new_preview = preview.is_some() && current.as_ref().is_none_or(|it| it.services.is_empty());
     let supersedes_previous =
         current.as_ref().is_some_and(|stack| stack.state() == v1::stack::State::Deploying);
     let is_awaited = |name: &String| {
         supersedes_previous || changes.iter().any(|it| it.kind == "service" && it.name == *name)
     };
     let until = if monitored_services.iter().any(is_awaited) { FollowUntil::MonitoringDone } else { until };
-    current.iter().filter_map(earlier_failure_warning).for_each(|warning| eprintln!("warning: {warning}"));
-    if !wait.quiet && !is_unchanged {
-        eprintln!("{}", revision_heading(&spec.name, current.as_ref()));
-        print_changes::brief_change_lines(&spec.name, &changes).iter().for_each(|line| eprintln!("{line}"));
-    }
-    if wait.quiet {
-        notes.retain(|note| !matches!(note.subject, cluster::NoteSubject::Section(_)));
-    } else if current.is_some() {
-        notes.retain(|note| note_filter::should_print(note, &spec.name, &changes));
-    }
-    print_changes::note_lines(&notes).iter().for_each(|line| eprintln!("{line}"));
-    traefik_warning.iter().for_each(|warning| eprintln!("{warning}"));
     crate::published_ports::warn_of_unknown_addresses(client, &spec.services).await;
     seed_volumes::fill_volumes(client, &spec, volume_seeds, wait.quiet).await?;
     for edits in edits {
         edits.summary().filter(|_| !wait.quiet).into_iter().for_each(|line| eprintln!("{line}"));
         edits.apply(client).await?;
+    }
+    if let Some(copy) = data_copy {
+        copy.run(client, &spec, wait.quiet).await?;
     }
     super::up_options::set_stop_timeout(client, &stack_args.up, &changes).await?;
     let reruns = match exited {
@@ -163,7 +172,7 @@ async fn apply(
     let stack = match current.filter(|stack| is_unchanged && stack.state() != v1::stack::State::Failed) {
         Some(stack) => stack,
         None => {
-            (request.dry_run, request.keep_failed) = (false, *keep_failed);
+            (request.dry_run, request.keep_failed) = (false, *keep_failed || is_new_preview);
             let response = client.stacks().deploy(request).await?.into_inner();
             response.stack.unwrap_or_default()
         }
@@ -171,10 +180,31 @@ async fn apply(
     let rollout = Rollout { changes: &changes, supersedes_previous, until };
     let follow = progress::follow(client, stack, &spec.services, &rollout, started, wait);
     reruns.wait_with_rollout(client, follow, &spec.services, wait).await?;
-    if !wait.quiet {
-        seed_volumes::print_locations(client, &spec.name, &new_upload_volumes).await;
+    match &preview {
+        Some(preview) => preview::print_url(preview),
+        None if wait.quiet => {}
+        None => seed_volumes::print_locations(client, &spec.name, &new_upload_volumes).await,
     }
     Ok(spec)
+}
+
+/// Prints the changes, notes and warnings of a deployment that is about to start.
+fn print_summary(prepared: &mut PreparedDeployment, quiet: bool) {
+    let PreparedDeployment { request, current, changes, volume_seeds, notes, traefik_warning, .. } = prepared;
+    let name = request.spec.as_ref().map_or("", |spec| &spec.name);
+    let current = current.as_ref().filter(|stack| stack.preview.is_none() || !stack.services.is_empty());
+    current.and_then(earlier_failure_warning).iter().for_each(|warning| eprintln!("warning: {warning}"));
+    if !(quiet || changes.is_empty() && volume_seeds.is_empty()) {
+        eprintln!("{}", revision_heading(name, current));
+        print_changes::brief_change_lines(name, changes).iter().for_each(|line| eprintln!("{line}"));
+    }
+    if quiet {
+        notes.retain(|note| !matches!(note.subject, cluster::NoteSubject::Section(_)));
+    } else if current.is_some() {
+        notes.retain(|note| note_filter::should_print(note, name, changes));
+    }
+    print_changes::note_lines(notes).iter().for_each(|line| eprintln!("{line}"));
+    traefik_warning.iter().for_each(|warning| eprintln!("{warning}"));
 }
 
 /// Returns a warning if the previous deployment failed, which can happen after its `up` has returned.
@@ -209,6 +239,8 @@ pub async fn deploy_prerequisites(
     } = prepare(client, stack_args, &[service.to_owned()], BuildPurpose::Deployment, wait.quiet).await?;
     let full_spec = request.spec.clone().unwrap_or_default();
     let spec = request.spec.get_or_insert_default();
+    // A one-off container does not renew the expiry.
+    spec.preview.iter_mut().for_each(|preview| preview.ttl_ms = 0);
     let name = format!("{}_{service}", spec.name);
     let position = spec.services.iter().position(|spec| spec.name == name);
     let mut own =
@@ -290,10 +322,10 @@ async fn prepare(
     quiet: bool,
 ) -> Result<PreparedDeployment> {
     let project = super::open_for_deployment(client, stack_args, services).await?;
+    let current_preview = preview::check(client, &project).await?;
     let mut volumes = seed_volumes::list_volumes(client).await?;
     let (mut stack, host_paths) =
         host_directories::translate(client, &project, &mut volumes, stack_args).await?;
-    let is_deployment = matches!(purpose, BuildPurpose::Deployment);
     add_origin_labels(&mut stack, &name_clash::check_origin(client, &project, &volumes).await?);
     super::one_off::mounts::check(client, &stack_args.project.run_mounts, &project, &stack, &volumes).await?;
     seed_volumes::check_external(&stack, &volumes)?;
@@ -305,6 +337,37 @@ async fn prepare(
     stack.apply_container_defaults();
     super::up_options::apply(client, stack_args, &project, &mut stack).await?;
     older_managers::adapt_stack(client, &mut stack).await?;
+    let reservation = match purpose {
+        BuildPurpose::Plan(_) => Reservation::default(),
+        BuildPurpose::Deployment | BuildPurpose::Store => {
+            let source = stack_args.preview.copy_data_from.as_deref();
+            Reservation::new(client, &project, current_preview, source).await?
+        }
+    };
+    let translation = Translation { project, stack, host_paths, volumes };
+    let copy_source = reservation.copy_source.as_deref();
+    let prepared =
+        build_and_plan(client, stack_args, services, translation, copy_source, purpose, quiet).await;
+    if prepared.is_err() {
+        reservation.cancel(client).await;
+    }
+    prepared
+}
+
+async fn build_and_plan(
+    client: &Client,
+    stack_args: &StackSpecArgs,
+    services: &[String],
+    Translation { project, mut stack, host_paths, volumes }: Translation,
+    copy_source: Option<&str>,
+    purpose: BuildPurpose<'_>,
+    quiet: bool,
+) -> Result<PreparedDeployment> {
+    if let Some(source) = copy_source.filter(|_| !services.is_empty()) {
+        return Err(Failure::usage(format!("cannot copy the data of stack {source} for only some services"))
+            .hint("deploy the whole preview first"));
+    }
+    let is_deployment = matches!(purpose, BuildPurpose::Deployment);
     if !stack_args.images.no_build {
         images::build(client, &mut stack, purpose, quiet).await?;
     }
@@ -314,19 +377,7 @@ async fn prepare(
     if !host_paths.remounted_services.is_empty() {
         force_recreate(client, &mut stack, &host_paths.remounted_services).await?;
     }
-    let mut request = v1::DeployStackRequest {
-        spec: Some(v1::StackSpec { name: project.project_name.clone(), ..Default::default() }),
-        dry_run: true,
-        // Deploying only some services must not remove the others.
-        keep_removed: !stack_args.remove_orphans || !services.is_empty(),
-        keep: std::mem::take(&mut stack.inactive_services),
-        keep_failed: false,
-        version: 0,
-        ask_registries: stack_args.images.pull == Pull::Always,
-        list_image_volumes: false,
-        knows_format: swarm_model::STATE_FORMAT,
-        unmount_volumes: stack_args.unmount_volume.clone(),
-    };
+    let mut request = dry_run_request(stack_args, services, &project, &mut stack);
     let response =
         deploy_request::dry_run(client, &mut stack, &mut request, stack_args.images.pull, &volumes).await?;
     response.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
@@ -334,8 +385,14 @@ async fn prepare(
     request.version = response.stack.as_ref().and_then(|stack| stack.meta).map_or(0, |meta| meta.version);
     let spec = request.spec.as_ref().expect("it was just put there");
     let workspace = Workspace::new(&project, stack_args.merge_local_files);
-    let volume_seeds = seed_volumes::find_volume_seeds(client, &workspace, &stack, spec, &volumes).await?;
+    let mut volume_seeds =
+        seed_volumes::find_volume_seeds(client, &workspace, &stack, spec, &volumes).await?;
     let edits = seed_volumes::find_local_changes(client, &workspace, &stack, &volumes, &volume_seeds).await?;
+    let data_copy = match copy_source {
+        Some(source) => Some(DataCopy::plan(client, source, &stack, spec, &volumes).await?),
+        None => None,
+    };
+    volume_seeds.retain(|seed| data_copy.as_ref().is_none_or(|it| !it.reads(&seed.volume.name, &seed.path)));
     let uploads = seed_volumes::uploaded_volumes(&stack, &volumes).into_iter().map(|(name, _)| name.clone());
     let new_upload_volumes =
         uploads.filter(|name| response.stack.is_none() || !volumes.contains_key(name)).collect();
@@ -352,14 +409,41 @@ async fn prepare(
         monitored_services: monitored_services(&project, &stack),
         traefik_warning: super::traefik::unserved_labels_warning(client, &project, &stack).await?,
         notes: stack.notes,
+        preview: project.preview,
+        data_copy,
     })
 }
 
-fn monitored_services(project: &swarm_compose::Project, stack: &cluster::Stack) -> Vec<String> {
+/// Returns a request whose spec has no objects yet.
+fn dry_run_request(
+    stack_args: &StackSpecArgs,
+    services: &[String],
+    project: &Project,
+    stack: &mut cluster::Stack,
+) -> v1::DeployStackRequest {
+    let preview = project.preview.as_ref().map(|preview| preview::wire_spec(preview, preview.ttl));
+    v1::DeployStackRequest {
+        spec: Some(v1::StackSpec { name: project.project_name.clone(), preview, ..Default::default() }),
+        dry_run: true,
+        // Deploying only some services must not remove the others.
+        keep_removed: !stack_args.remove_orphans || !services.is_empty(),
+        keep: std::mem::take(&mut stack.inactive_services),
+        keep_failed: false,
+        version: 0,
+        ask_registries: stack_args.images.pull == Pull::Always,
+        list_image_volumes: false,
+        knows_format: swarm_model::STATE_FORMAT,
+        unmount_volumes: stack_args.unmount_volume.clone(),
+    }
+}
+
+fn monitored_services(project: &Project, stack: &cluster::Stack) -> Vec<String> {
     let monitor = |name: &str| {
         project.application.get("services")?.get(name)?.get("deploy")?.get("update_config")?.get("monitor")
     };
-    let members = stack.services.iter().filter(|(name, _)| monitor(name).is_some());
+    // A preview is ready when it serves. The managers monitor its tasks anyway.
+    let members =
+        stack.services.iter().filter(|(name, _)| monitor(name).is_some() && project.preview.is_none());
     members.map(|(_, member)| member.spec.name.clone()).collect()
 }
 

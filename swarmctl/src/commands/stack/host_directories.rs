@@ -60,7 +60,8 @@ pub async fn translate(
     let mut stored = volumes.clone();
     stored.retain(|_, volume| local_files::host_path(volume).is_none());
     let mut draft = local_files::to_stack(project, &stored).map_err(project::to_failure)?;
-    if draft.project_paths.is_empty() {
+    // A preview gets copies, because the real paths may hold the data of the original.
+    if draft.project_paths.is_empty() || project.preview.is_some() {
         return Ok((draft, HostPathActions::default()));
     }
     deploy_request::scale(&mut draft, &stack_args.scale)?;

@@ -48,6 +48,7 @@ pub async fn build(
                 .map(|number| (name.clone(), number)),
         );
     }
+    super::preview::use_own_base_images(&mut builds, &stack.preview_images);
     let dependencies = build_dependencies(&builds);
     if let BuildPurpose::Plan(plan_tags) = &mut purpose {
         for (_, args) in &mut builds {

@@ -12,14 +12,16 @@ use super::{print_changes, progress};
 use crate::cli::{ListArgs, WaitArgs};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
-use crate::output::{ANY_VALUE, Format, Row, filter, print, rfc3339, time_ago};
+use crate::output::{ANY_VALUE, Format, Row, filter, print, relative_time, rfc3339, time_ago};
 pub use down::down;
 
 pub async fn list(client: &Client, args: &ListArgs) -> Result<()> {
     let stacks = client.stacks().list(v1::ListStacksRequest {}).await?.into_inner().stacks;
+    let has_previews = stacks.iter().any(|stack| stack.preview.is_some());
     let row = |stack: &v1::Stack| {
         let updated = stack.meta.map_or(0, |meta| meta.updated_at);
-        Row::default()
+        let v1::Preview { of, name, expires_at } = stack.preview.clone().unwrap_or_default();
+        let row = Row::default()
             .column("NAME", "Name", stack.name.clone())
             .column("SERVICES", "Services", stack.services.len())
             .column("REVISION", "Revision", stack.revision)
@@ -28,6 +30,13 @@ pub async fn list(client: &Client, args: &ListArgs) -> Result<()> {
             .field("DeployedAt", rfc3339(updated))
             .field("Message", stack.message.clone())
             .field("Orchestrator", "Swarm")
+            .field("Preview", name)
+            .field("ExpiresAt", if expires_at == 0 { String::new() } else { rfc3339(expires_at) });
+        let expiry = relative_time(expires_at);
+        match has_previews {
+            true => row.column("PREVIEW OF", "PreviewOf", of).column("EXPIRES", "Expires", expiry),
+            false => row.field("PreviewOf", of).field("Expires", expiry),
+        }
     };
     let rows = filter(stacks.iter().map(row).collect(), &args.filter, &[("name", "Name", ANY_VALUE)])?;
     if args.quiet {

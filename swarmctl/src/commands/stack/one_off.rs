@@ -10,7 +10,8 @@ use super::super::run::{RunOptions, run_once};
 use super::super::{exec, service};
 use super::deploy;
 use crate::cli::{
-    ComposeRunArgs, ImageArgs, ProjectArgs, ProjectFiles, Pull, StackSpecArgs, UpOptions, WaitArgs,
+    ComposeRunArgs, ImageArgs, PreviewArgs, ProjectArgs, ProjectFiles, Pull, StackSpecArgs, UpOptions,
+    WaitArgs,
 };
 use crate::client::Client;
 use crate::failure::{Failure, Result};
@@ -19,11 +20,15 @@ use crate::parse;
 pub async fn run(client: &Client, project: ProjectArgs, args: &ComposeRunArgs) -> Result<ExitCode> {
     let (name, command) =
         args.words.split_first().ok_or_else(|| Failure::usage("a service name is required"))?;
-    let project_files = ProjectFiles::from_environment().map_err(Failure::usage)?;
+    let project_files = match project.preview {
+        Some(_) => ProjectFiles::Upload,
+        None => ProjectFiles::from_environment().map_err(Failure::usage)?,
+    };
     let run_mounts = mounts::resolve_mounts(client, name, &args.volume, project_files).await?;
     let volumes_before = super::seed_volumes::list_volumes(client).await?;
     let stack_args = StackSpecArgs {
         project: ProjectArgs { run_mounts, ..project },
+        preview: PreviewArgs::default(),
         up: UpOptions::default(),
         images: ImageArgs { no_build: false, build: false, pull: Pull::Missing },
         secrets: args.secrets.clone(),

@@ -74,6 +74,9 @@ pub async fn follow(
     check_running(client, &checked.cloned().collect::<Vec<_>>(), wait).await?;
     require_auth_services(client, &services).await?;
     warn_of_port_conflicts(client, &services).await?;
+    if stack.preview.is_some() {
+        return super::preview::report_serving(client, &stack, &services, started, wait).await;
+    }
     let urls = RouteUrls::check(client, &services).await?;
     if rollout.until == FollowUntil::MonitoringDone && !requested.is_empty() {
         urls.require_supplied_certificates(&name)?;

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
 
-use swarm_compose::{LoadOptions, MAX_FILE_BYTES, Node, OutputFormat, Project, text_file};
+use swarm_compose::{LoadOptions, MAX_FILE_BYTES, Node, OutputFormat, PreviewOptions, Project, text_file};
 use swarm_model::terminal_text::escape_line;
 
 use crate::cli::{ConfigArgs, ConfigSectionArgs, ModelFormat, ProjectArgs};
@@ -44,12 +44,21 @@ pub fn open(args: &ProjectArgs) -> Result<Project> {
         env_files: args.env_file.clone(),
         active_profiles: args.profile.clone(),
         run_mounts: args.run_mounts.clone(),
+        preview: preview_options(args)?,
     };
     let project = swarm_compose::open(&request, &LocalDisk).map_err(to_failure)?;
     for name in &project.unset_variables {
         eprintln!("warning: the variable {name} is not set; using an empty string");
     }
     Ok(project)
+}
+
+fn preview_options(args: &ProjectArgs) -> Result<Option<PreviewOptions>> {
+    match (args.preview.clone(), args.preview_domain.clone()) {
+        (Some(name), domain) => Ok(Some(PreviewOptions { name, domain, ..args.preview_options.clone() })),
+        (None, Some(_)) => Err(Failure::usage("--preview-domain requires --preview NAME")),
+        (None, None) => Ok(None),
+    }
 }
 
 /// Returns the names that a flag such as `--services` selects, or `None` to print the whole project.

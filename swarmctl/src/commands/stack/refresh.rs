@@ -8,7 +8,7 @@ mod plan;
 use std::path::Path;
 
 use swarm_compose::Project;
-use swarm_model::Stack;
+use swarm_model::{Preview, Stack};
 use swarm_proto::v1;
 
 use super::super::{restart as restart_command, service, stop_and_start};
@@ -200,7 +200,10 @@ fn open_origin_project(args: &ProjectArgs, specs: &mut Vec<v1::ServiceSpec>) -> 
     {
         return Ok(Some(project));
     }
-    super::open_selected(&ProjectArgs { project_name: Some(name), ..args.clone() }, &selected).map(Some)
+    let preview = specs.iter().find_map(|spec| spec.labels.get(Preview::LABEL)).cloned();
+    let of = preview.as_ref().and_then(|preview| name.strip_suffix(&format!("-{preview}"))).unwrap_or(&name);
+    let args = ProjectArgs { project_name: Some(of.to_owned()), preview, ..args.clone() };
+    super::open_selected(&args, &selected).map(Some)
 }
 
 /// The Compose file from which the service's stack was first deployed, if that was on this machine.

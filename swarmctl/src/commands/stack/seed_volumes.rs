@@ -31,7 +31,7 @@ pub use checks::{check_external, check_hidden_data, check_still_uploadable};
 pub use detect::find_local_changes;
 use snapshot::{Snapshot, UploadedHashes};
 use stamp::{PathScan, UploadStamp};
-pub use upload::fill_volumes;
+pub use upload::{fill_volumes, import_request};
 
 /// A volume label: the digest of the local path at the time of the first upload.
 const UPLOAD_DIGEST_LABEL: &str = "swarm.path.digest";

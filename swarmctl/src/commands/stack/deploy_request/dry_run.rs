@@ -26,7 +26,7 @@ pub async fn dry_run(
     pull: Pull,
     volumes: &Volumes,
 ) -> Result<v1::DeployStackResponse> {
-    let name = request.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default();
+    let v1::StackSpec { name, preview, .. } = request.spec.clone().unwrap_or_default();
     let warm: BTreeSet<String> =
         volumes.values().filter(|volume| volume.warm_copies > 0).map(|volume| volume.name.clone()).collect();
     let translated = stack.clone();
@@ -34,7 +34,7 @@ pub async fn dry_run(
         let mut stack = translated.clone();
         stack.resolve_volumes(paths, &warm).map_err(project::to_failure)?;
         seed_volumes::await_deletions(client, &stack, volumes).await?;
-        let spec = super::stack_spec(&name, &stack, pull)?;
+        let spec = v1::StackSpec { preview: preview.clone(), ..super::stack_spec(&name, &stack, pull)? };
         Ok((stack, spec))
     };
     let mounted = anonymous_mounts(client, volumes).await?;

@@ -23,7 +23,8 @@ pub async fn down(client: &Client, name: &str, args: &DownArgs) -> Result<()> {
     };
     // Once a stack's removal has started, the managers no longer list its volumes, so delete them by label.
     let was_removed = stack.as_ref().is_none_or(|stack| stack.state() == v1::stack::State::Removing);
-    if args.volumes && was_removed {
+    // The managers delete a preview's volumes. Any that outlive the stack belong to an ordinary stack of that name.
+    if args.volumes && was_removed && args.project.preview.is_none() {
         delete_volumes(client, name, args).await?;
     }
     match stack {

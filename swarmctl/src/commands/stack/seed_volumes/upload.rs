@@ -14,7 +14,7 @@ use super::archive::{PROGRESS_INTERVAL, UploadProgress, pack};
 use super::record::{self, STAMP_LABEL};
 use super::snapshot::{Snapshot, UploadedHashes};
 use super::{
-    DELETION_TIMEOUT, FILES_LABEL, POLL_INTERVAL, UPLOAD_DIGEST_LABEL, VolumeSeed, describe_source,
+    DELETION_TIMEOUT, FILES_LABEL, POLL_INTERVAL, UPLOAD_DIGEST_LABEL, VolumeSeed, Volumes, describe_source,
     display_path, is_missing, list_volumes, read_failure,
 };
 use crate::client::Client;
@@ -52,11 +52,7 @@ pub async fn fill_volumes(
             Some(current) if is_outdated(current, &volume) => recreate_volume(client, volume).await?,
             Some(_) => {}
         }
-        // Volumes that one task mounts have to be on one node.
-        let (together, constraints) = co_mounted_volumes(spec, &name);
-        let owners = together.iter().filter_map(|name| existing.get(*name)).map(|volume| &volume.owner_id);
-        let node = owners.filter(|node| !node.is_empty()).min().cloned().unwrap_or_default();
-        let import = v1::ImportVolume { name: name.clone(), node, constraints, ..Default::default() };
+        let import = import_request(spec, &name, &existing);
         if !quiet {
             eprintln!("{name}: initializing volume from {}", describe_source(&path, &stats));
         }
@@ -79,6 +75,14 @@ pub async fn fill_volumes(
         }
     }
     Ok(())
+}
+
+/// Returns an import that keeps the volumes of one task on one node, where that task may run.
+pub fn import_request(spec: &v1::StackSpec, volume: &str, existing: &Volumes) -> v1::ImportVolume {
+    let (together, constraints) = co_mounted_volumes(spec, volume);
+    let owners = together.iter().filter_map(|name| existing.get(*name)).map(|volume| &volume.owner_id);
+    let node = owners.filter(|node| !node.is_empty()).min().cloned().unwrap_or_default();
+    v1::ImportVolume { name: volume.to_owned(), node, constraints, ..Default::default() }
 }
 
 /// Whether an interrupted upload left this empty volume with the digest of older content. Labels are immutable.
