@@ -1,4 +1,4 @@
-//! The `--ready-timeout`, `--autoscale` and `--canary` flags. Keys that a flag omits keep their current values.
+//! The `--ready-timeout`, `--autoscale`, `--canary` and `--sleep-after` flags. Keys that a flag omits keep their current values.
 
 use swarm_compose::{Error, load_policy_syntax as syntax};
 use swarm_model::{Autoscale, CanaryPolicy};
@@ -36,6 +36,17 @@ pub fn set_canary(spec: &mut v1::ServiceSpec, text: &str) -> Result<(), String> 
         }
     }
     spec.canary = Some(v1::CanaryPolicy::from(&policy));
+    Ok(())
+}
+
+pub fn set_sleep_after(spec: &mut v1::ServiceSpec, text: &str) -> Result<(), String> {
+    if text == "off" {
+        spec.sleep = None;
+        return Ok(());
+    }
+    let after = syntax::idle_period(text).map_err(|error| format_error("the idle period", &error))?;
+    let whole_stack = spec.sleep.is_some_and(|policy| policy.whole_stack);
+    spec.sleep = Some(v1::SleepPolicy::from(&swarm_model::SleepPolicy { after, whole_stack }));
     Ok(())
 }
 
@@ -132,7 +143,7 @@ mod tests {
         for (result, expected) in [
             (autoscale(&["cpu=1"]), "--autoscale requires max"),
             (autoscale(&["on"]), "invalid option \"on\""),
-            (autoscale(&["min=0"]), "min is invalid: scaling to zero is not supported"),
+            (autoscale(&["min=0"]), "min is invalid: the autoscaler keeps at least one replica"),
             (autoscale(&["max=0"]), "max has the invalid value \"0\""),
             (autoscale(&["cpu=1e-12"]), "cpu has the invalid value"),
             (autoscale(&["cpu=NaN"]), "cpu has the invalid value"),

@@ -12,7 +12,7 @@ pub async fn check_service(client: &Client, spec: &v1::ServiceSpec) -> Result<()
     let has_rules =
         spec.routes.iter().any(|it| it.rules.as_ref().is_some_and(|it| *it != Default::default()));
     let has_node_scope = spec.task.iter().flat_map(|it| &it.container).any(|it| it.docker_api_node_scope);
-    let needs_format_14 = has_rules || spec.readiness.is_some() || has_node_scope;
+    let needs_format_14 = has_rules || spec.readiness.is_some() || spec.sleep.is_some() || has_node_scope;
     check_format_14_support(client, needs_format_14.then_some(spec.name.as_str())).await?;
     let is_launched = |it: &v1::Dependency| it.condition() == v1::dependency::Condition::Launched;
     if spec.depends_on.iter().any(is_launched) && !has_format_14(client).await? {
@@ -31,6 +31,7 @@ pub async fn adapt_stack(client: &Client, stack: &mut Stack) -> Result<()> {
     let mut specs = stack.services.values().map(|member| &member.spec);
     let needs_format_14 = |spec: &&ServiceSpec| {
         !spec.readiness.is_default()
+            || spec.sleep.is_some()
             || spec.task.container.docker_api_node_scope
             || spec.routes.iter().any(|it| !it.rules.is_empty())
     };

@@ -1,4 +1,4 @@
-//! Readiness, autoscaling and canary updates. Docker has no such types. Durations are in nanoseconds, like Docker's.
+//! Readiness, autoscaling, canary updates and sleep. Docker has no such types. Durations are in nanoseconds, like Docker's.
 
 use swarm_proto::v1;
 
@@ -33,4 +33,10 @@ pub(super) fn canary_step(step: &v1::CanaryStep) -> Object {
         v1::canary_step::Wait::Promotion => "promotion",
     };
     Object::empty().set("Percent", step.percent).set("WaitsFor", waits_for)
+}
+
+pub(super) fn sleep_json(policy: v1::SleepPolicy) -> Object {
+    Object::empty()
+        .set("After", policy.after_ms.saturating_mul(1_000_000))
+        .set("WholeStack", policy.whole_stack)
 }

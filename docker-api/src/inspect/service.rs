@@ -4,7 +4,7 @@ use serde::Serialize;
 use serde_json::Value;
 use swarm_proto::v1;
 
-use super::load_policy::{autoscale_json, canary_json, canary_step, readiness_json};
+use super::load_policy::{autoscale_json, canary_json, canary_step, readiness_json, sleep_json};
 use super::object::Object;
 use super::route::route;
 use super::task::task_spec;
@@ -26,6 +26,7 @@ pub fn service(service: &v1::Service, profile: v1::PrivilegeProfile) -> Value {
         .set("UpdateStatus", service.update.as_ref().map(update_status))
         .set("Revision", service.revision)
         .set("Revisions", &service.revisions)
+        .set("Asleep", service.asleep)
         .set("Remarks", &service.remarks)
         .set("OnNodeLoss", node_loss_policy_name(service.on_node_loss()))
         .set_list("Data", service.data.iter().map(data_owner))
@@ -44,6 +45,7 @@ fn service_spec_json(spec: &v1::ServiceSpec, profile: v1::PrivilegeProfile) -> O
         .set_list("Routes", spec.routes.iter().map(route))
         .set("Autoscale", spec.autoscale.as_ref().map(autoscale_json))
         .set("Canary", spec.canary.as_ref().map(canary_json))
+        .set("Sleep", spec.sleep.map(sleep_json))
         .set("Readiness", spec.readiness.map(readiness_json))
         .set_list("DependsOn", spec.depends_on.iter().map(dependency_json))
         .set("Schedule", spec.schedule.as_ref().map(schedule_json))

@@ -5,9 +5,9 @@
 
 pub use crate::admission::{AnyCommand, Command};
 pub use crate::admission::{
-    backup::*, canary::*, certificates::*, cluster::*, file::*, image::*, move_volume::*, network::*,
-    node::*, operator::*, relocate::*, remove_copy::*, restore_volume::*, rollback::*, service::*, stack::*,
-    task_access::*, volume::*, volume_directory::*,
+    autoscale::WakeService, backup::*, canary::*, certificates::*, cluster::*, file::*, image::*,
+    move_volume::*, network::*, node::*, operator::*, relocate::*, remove_copy::*, restore_volume::*,
+    rollback::*, service::*, stack::*, task_access::*, volume::*, volume_directory::*,
 };
 pub use crate::observed::node_health::ReportFreshness;
 pub use crate::observed::raft_membership::ManagerStatus;

@@ -154,7 +154,11 @@ impl Leader {
                     self.dispatcher.avoid_nodes(&faulty, store);
                 }
                 // These timers only wake the leader. The work that they stand for is checked in every batch anyway.
-                Timer::StallCheck | Timer::Autoscale | Timer::DrainTimeout | Timer::FlushTables => {}
+                Timer::StallCheck
+                | Timer::Autoscale
+                | Timer::Sleep
+                | Timer::DrainTimeout
+                | Timer::FlushTables => {}
                 Timer::Sweep => {
                     self.planner.mark_all_dirty(store);
                     self.observed.volumes.recheck_all();

@@ -9,7 +9,7 @@
 //! - `task_outcomes` records the outcome of finished tasks;
 //! - `fence` waits until lost tasks can no longer write to shared storage;
 //! - `sidecars` replaces sidecars whose primary task is gone;
-//! - `stopped` stops the tasks of a stopped service, and refills the slots of a started service;
+//! - `stopped` stops the tasks of a stopped or asleep service, and refills the slots of a started service;
 //! - `update` decides whether the update continues, fails or completes, and which slots it replaces next;
 //! - `canary` passes or fails canary steps by comparing the requests of both versions;
 //! - `handover` keeps an old task running until its replacement's image is pulled;
@@ -112,7 +112,7 @@ pub fn reconcile(
         fence::fence_lost_tasks(slot, input.service, &mut builder);
         sidecars::stop_orphaned_sidecars(slot, &mut builder);
     }
-    if input.service.spec.stopped {
+    if input.service.is_stopped_or_asleep() {
         let target = TargetSpec::new(input.service, &input.global_slots, std::iter::empty());
         slots.iter_mut().for_each(|slot| stop_after_dependents(slot, &target, &mut builder));
         return builder.into_plan();

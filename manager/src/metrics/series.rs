@@ -57,6 +57,9 @@ const SERVICE_GAUGES: &[Gauge<ServiceSummary>] = &[
         it.job_status.is_empty().then(|| it.desired.into())
     }),
     ("running_replicas", "Replicas that are running.", |it| Some(it.running.into())),
+    ("asleep", "1 if the service is idle and runs no tasks until a request wakes it.", |it| {
+        Some(it.is_asleep.into())
+    }),
 ];
 
 const USAGE_GAUGES: &[Gauge<Usage>] = &[

@@ -151,6 +151,7 @@ pub const PERMISSIONS: &[Permission] = &[
     ("Services/List", Readers, Read, Limited),
     ("Services/ListRevisions", Readers, Read, Limited),
     ("Services/Promote", Deployers, Write, Limited),
+    ("Services/Wake", Deployers, Write, Limited),
     ("Services/Relocate", Deployers, Write, Limited),
     ("Services/Remove", Deployers, Write, Limited),
     ("Services/Rollback", Deployers, Write, Limited),

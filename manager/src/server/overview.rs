@@ -273,6 +273,7 @@ fn wire_service(glance: &ServiceOverview) -> v1::ServiceSummary {
         answers_on: summary.endpoints.clone(),
         has_problem: glance.has_problem,
         job: summary.job_status.clone(),
+        asleep: summary.is_asleep,
     }
 }
 

@@ -118,6 +118,7 @@ fn wire_route(view: &RouteView, now: Timestamp) -> v1::ListedRoute {
         service_id: view.service.to_string(),
         service_name: view.service_name.clone(),
         running: view.running_tasks,
+        asleep: view.is_asleep,
         standby_for: view.standby_for.clone().unwrap_or_default(),
         auth_failure: view.auth_failure.clone().unwrap_or_default(),
         certificate,

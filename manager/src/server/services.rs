@@ -1,7 +1,7 @@
 //! The `Services` gRPC service.
 
 use swarm_manager_core::api::{
-    GetService, ListServices, PromoteService, RelocateService, RemoveService, RollbackService,
+    GetService, ListServices, PromoteService, RelocateService, RemoveService, RollbackService, WakeService,
     check_client_format,
 };
 use swarm_model::ServiceSpec;
@@ -104,6 +104,11 @@ impl Services for Operations {
         let service = self.command(by, PromoteService(service)).await?;
         let service = Some(views::wire_service(&service));
         Ok(Response::new(v1::UpdateServiceResponse { service, warnings: Vec::new() }))
+    }
+
+    async fn wake(&self, request: Request<v1::GetServiceRequest>) -> Reply<v1::Service> {
+        let (by, v1::GetServiceRequest { service }) = split_principal(request)?;
+        Ok(Response::new(views::wire_service(&self.command(by, WakeService(service)).await?)))
     }
 
     async fn relocate(

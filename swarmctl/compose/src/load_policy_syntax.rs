@@ -1,4 +1,4 @@
-//! The values of autoscaling and canary options, for the flags and for `x-swarm`.
+//! The values of autoscaling, canary and sleep options, for the flags and for `x-swarm`.
 //!
 //! The spec's validation checks the rules that involve several options.
 
@@ -26,8 +26,16 @@ pub fn new_canary() -> CanaryPolicy {
 
 /// The error for an option that would stop the last replica.
 pub fn scale_to_zero_error() -> Error {
-    Error::new("is invalid: scaling to zero is not supported")
-        .advice("keep at least one replica, with a min of 1 or more")
+    Error::new("is invalid: the autoscaler keeps at least one replica")
+        .advice("to scale to zero while idle, use x-swarm.sleep or --sleep-after, e.g. 15m")
+}
+
+/// Parses the idle period after which a service sleeps.
+pub fn idle_period(text: &str) -> Result<Duration, Error> {
+    let nanos = units::parse_duration(text).and_then(|nanos| u64::try_from(nanos).ok());
+    let period = nanos.map(|nanos| Duration::from_millis(nanos / 1_000_000));
+    let period = period.filter(|period| swarm_model::SleepPolicy::AFTER_RANGE.contains(period));
+    period.ok_or_else(|| invalid_value_error(text, "use a duration between 1s and 720h, e.g. 15m"))
 }
 
 pub fn parse_min(text: &str) -> Result<u32, Error> {

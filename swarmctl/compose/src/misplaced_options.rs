@@ -14,6 +14,7 @@ pub const X_SWARM_OPTIONS: &[&str] = &[
     "readiness",
     "autoscale",
     "canary",
+    "sleep",
     "session_affinity",
     "on_node_loss",
     "keep_unhealthy",
@@ -22,7 +23,7 @@ pub const X_SWARM_OPTIONS: &[&str] = &[
     "docker_api_scope",
 ];
 /// Option names that Compose or other tools also use, so they alone do not suggest a misplaced `x-swarm`.
-const GENERIC_OPTIONS: [&str; 2] = ["ports", "schedule"];
+const GENERIC_OPTIONS: [&str; 3] = ["ports", "schedule", "sleep"];
 const GENERIC_ROUTE_KEYS: [&str; 2] = ["protocol", "timeout"];
 const EXTENSION_KEY: &str = "x-swarm";
 /// The only option of a volume's `x-swarm`.

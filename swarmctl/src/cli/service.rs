@@ -104,6 +104,13 @@ pub enum ServiceCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
+    /// Wake sleeping services and the services that they use, or restart their idle period
+    Wake {
+        #[arg(required = true)]
+        services: Vec<String>,
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
     /// Abandon the data on an unavailable node, and start the waiting tasks on other nodes without it
     Relocate {
         #[command(flatten)]
@@ -135,6 +142,7 @@ impl ServiceCommand {
             | Self::Ps { .. }
             | Self::Inspect { .. }
             | Self::Promote { .. }
+            | Self::Wake { .. }
             | Self::Relocate { .. }
             | Self::Logs(_)
             | Self::Rm { .. } => None,

@@ -37,9 +37,9 @@ pub async fn run(client: &Client, args: RunArgs) -> Result<ExitCode> {
         return Err(Failure::usage("--replicas must be 1: swarmctl run starts a single container")
             .hint("swarmctl service create --replicas …"));
     }
-    if spec.autoscale.is_some() || spec.canary.is_some() {
+    if spec.autoscale.is_some() || spec.canary.is_some() || spec.sleep.is_some() {
         return Err(Failure::usage(
-            "--autoscale and --canary are not supported: swarmctl run starts a single container",
+            "--autoscale, --canary and --sleep-after are not supported: swarmctl run starts a single container",
         )
         .hint("swarmctl service create …"));
     }

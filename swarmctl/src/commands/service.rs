@@ -1,4 +1,4 @@
-//! `service create|ls|ps|inspect|scale|update|rollback|promote|relocate|logs|rm`.
+//! `service create|ls|ps|inspect|scale|update|rollback|promote|wake|relocate|logs|rm`.
 
 mod pretty;
 
@@ -63,6 +63,7 @@ pub async fn run(client: &Client, command: ServiceCommand) -> Result<()> {
             rollback(client, &service, to, &wait, until.get()).await
         }
         ServiceCommand::Promote { service, wait } => promote(client, &service, &wait).await,
+        ServiceCommand::Wake { services, wait } => wake_all(client, &services, &wait).await,
         ServiceCommand::Relocate { args, wait } => relocate::relocate(client, &args, &wait).await,
         ServiceCommand::Logs(args) => logs::run(client, args).await,
         ServiceCommand::Rm { services, wait } => remove(client, &services, &wait).await,
@@ -348,6 +349,24 @@ async fn rollback(
     }
 }
 
+pub async fn wake(client: &Client, name: &str) -> Result<v1::Service> {
+    Ok(client.services().wake(v1::GetServiceRequest { service: name.to_owned() }).await?.into_inner())
+}
+
+async fn wake_all(client: &Client, names: &[String], wait: &WaitArgs) -> Result<()> {
+    older_managers::require_format(client, 14, "sleeping services").await?;
+    let mut woken = Vec::new();
+    for name in names {
+        woken.push(wake(client, name).await?);
+        println!("{name}");
+    }
+    if wait.detach {
+        return Ok(());
+    }
+    crate::progress::wait_settled(client, woken.clone(), wait).await?;
+    crate::progress::check_running(client, &woken, wait).await
+}
+
 async fn promote(client: &Client, name: &str, wait: &WaitArgs) -> Result<()> {
     older_managers::require_format_13(client, "canary updates").await?;
     let request = v1::PromoteServiceRequest { service: name.to_owned() };
@@ -435,6 +454,9 @@ fn format_replicas(service: &v1::Service, spec: &v1::ServiceSpec) -> String {
     let (running, desired) = (service.running_tasks, service.desired_tasks);
     if spec.stopped {
         return format!("{running}/{desired} (stopped)");
+    }
+    if service.asleep {
+        return format!("{running}/{desired} (asleep)");
     }
     let Some(completed) = service.completed_tasks else { return format!("{running}/{desired}") };
     let concurrency = match spec.mode.and_then(|mode| mode.mode) {

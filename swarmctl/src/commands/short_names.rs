@@ -189,7 +189,7 @@ fn service_arguments(command: &mut ServiceCommand) -> Vec<NameArgument<'_>> {
         ServiceCommand::Ps { services, list } => {
             whole(services).into_iter().chain(service_filters(&mut list.filter)).collect()
         }
-        ServiceCommand::Inspect { services, .. } => whole(services),
+        ServiceCommand::Inspect { services, .. } | ServiceCommand::Wake { services, .. } => whole(services),
         ServiceCommand::Update { service, flags, .. } => {
             whole([service]).into_iter().chain(at_offsets(flags.options.service_references())).collect()
         }

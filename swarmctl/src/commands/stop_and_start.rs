@@ -93,12 +93,15 @@ pub async fn start(client: &Client, names: &[String], wait: &WaitArgs) -> Result
     progress::check_running(client, &started, wait).await
 }
 
-/// Starts a stopped or exited service. Returns `None` if the service needed no change.
+/// Starts a stopped, asleep or exited service. Returns `None` if the service needed no change.
 async fn start_service(client: &Client, spec: &v1::ServiceSpec) -> Result<Option<v1::Service>> {
     if spec.stopped {
         return service::edit_spec(client, &spec.name, |spec| spec.stopped = false).await.map(Some);
     }
     let service = service::get(client, &spec.name).await?;
+    if service.asleep {
+        return service::wake(client, &service.id).await.map(Some);
+    }
     let tasks = tasks_of(client, &service).await?;
     if Mode::from_spec(spec).is_job() || tasks.is_empty() || !tasks.iter().all(task::has_ended) {
         return Ok(None);

@@ -51,8 +51,27 @@ pub async fn inspect(client: &Client, task: String) -> Result<Value> {
 /// Prints the running `tasks`. As in Docker, a filter on the state implies `--all`.
 pub async fn ps(client: &Client, mut tasks: Vec<v1::Task>, args: &PsArgs) -> Result<()> {
     let all = args.all || args.list.filter.iter().any(|(key, _)| key == "state" || key == "desired-state");
+    let asleep = asleep_services(client, &tasks).await;
     tasks.retain(|task| all || has_container(task));
-    print_tasks(client, tasks, &args.list).await
+    print_tasks(client, tasks, &args.list).await?;
+    if !asleep.is_empty() && !args.list.quiet {
+        eprintln!("asleep until the next request: {}", asleep.join(", "));
+    }
+    Ok(())
+}
+
+/// Returns the names of the tasks' services that are asleep. The note is optional, so a failed query yields none.
+async fn asleep_services(client: &Client, tasks: &[v1::Task]) -> Vec<String> {
+    let mut idle: std::collections::BTreeSet<&String> = tasks.iter().map(|task| &task.service_id).collect();
+    for task in tasks.iter().filter(|task| task.desired() <= v1::DesiredState::Running && !has_ended(task)) {
+        idle.remove(&task.service_id);
+    }
+    if idle.is_empty() {
+        return Vec::new();
+    }
+    let Ok(listed) = client.services().list(v1::ListServicesRequest {}).await else { return Vec::new() };
+    let asleep = listed.into_inner().services.into_iter().filter(|it| it.asleep && idle.contains(&it.id));
+    asleep.filter_map(|service| Some(service.spec?.name)).collect()
 }
 
 /// Whether the task's container runs. The task stays in the starting state until its health check passes.

@@ -90,6 +90,8 @@ static DEFINITIONS: &[FlagDefinition] = &[
         load_policy::set_autoscale),
     value_flag("canary", "KEY=VALUE,…|on|off", "Send a growing share of the routes' clients to a new version before it replaces all tasks; steps are percentages (default 5:25:50); interval is the shortest duration of a step (default 1m); promote=manual waits for swarmctl service promote after the last step (default auto); on sets no key; an update keeps omitted keys",
         load_policy::set_canary),
+    value_flag("sleep-after", "DURATION|off", "Stop the tasks of the service, and of the dependencies that only it uses, after this long without a request, e.g. 15m; the next request wakes them; needs a route [default: off]",
+        load_policy::set_sleep_after),
     value_flag("ready-timeout", "DURATION", "Time that a deployment gives a new task to pass its health check and listen on its ports [default: 10m]",
         load_policy::set_ready_timeout),
     switch_flag("ready-ports", "Count a new task as running only when it listens on its route ports and on the published ports that its predecessor listened on [default: true]",

@@ -183,8 +183,12 @@ impl ServiceProgress {
         matches!(condition.unwrap_or_default(), Condition::Unspecified | Condition::Any)
     }
 
-    /// Whether every replica is done or belongs to a paused update, and no other task runs.
+    /// Whether every replica is done or belongs to a paused update, and no other task runs. A service falls asleep only
+    /// after it has converged.
     fn is_converged(&self) -> bool {
+        if self.service.asleep {
+            return true;
+        }
         let wanted = self.tasks.values().filter(|task| should_run(task)).map(|task| task.slot);
         wanted.collect::<BTreeSet<_>>().len() <= self.replicas() as usize
             && self.slots().into_iter().all(|slot| slot.is_some_and(|task| self.is_settled(task)))

@@ -291,7 +291,8 @@ fn fallback_explanation(
     let (id, state) = match kind {
         ObjectKind::Service => {
             let service = overview.services.iter().find(|it| it.name == name)?;
-            (service.id.clone(), format!("{} of {} running", service.running, service.desired))
+            let running = || format!("{} of {} running", service.running, service.desired);
+            (service.id.clone(), if service.asleep { "asleep".to_owned() } else { running() })
         }
         ObjectKind::Node => {
             let node = overview.nodes.iter().find(|it| it.hostname == name)?;

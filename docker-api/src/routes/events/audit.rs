@@ -25,8 +25,8 @@ const EVENT_KINDS: [(ObjectKind, Type); 8] = [
 /// The options whose old and new values Docker reports.
 const REPORTED_OPTIONS: [&str; 4] = ["replicas", "image", "role", "availability"];
 /// The prefixes of the options whose change starts no rolling update.
-const OPTIONS_WITHOUT_ROLLOUT: [&str; 7] =
-    ["replicas", "label.", "stopped", "update-", "rollback-", "autoscale", "other settings"];
+const OPTIONS_WITHOUT_ROLLOUT: [&str; 8] =
+    ["replicas", "label.", "stopped", "sleep-after", "update-", "rollback-", "autoscale", "other settings"];
 
 pub fn object_kinds() -> Vec<i32> {
     EVENT_KINDS.map(|(kind, _)| kind.into()).into()

@@ -4,9 +4,9 @@ use derive_more::From;
 
 use super::{Admission, AdmissionDecision, Command};
 use super::{
-    backup::*, canary::*, certificates::*, cluster::*, file::*, image::*, move_volume::*, network::*,
-    node::*, operator::*, relocate::*, remove_copy::*, restore_volume::*, rollback::*, service::*, stack::*,
-    task_access::*, volume::*, volume_directory::*,
+    autoscale::WakeService, backup::*, canary::*, certificates::*, cluster::*, file::*, image::*,
+    move_volume::*, network::*, node::*, operator::*, relocate::*, remove_copy::*, restore_volume::*,
+    rollback::*, service::*, stack::*, task_access::*, volume::*, volume_directory::*,
 };
 use crate::views::ApiError;
 
@@ -57,6 +57,7 @@ any_command! {
     UpdateService,
     RollbackService,
     PromoteService,
+    WakeService,
     RelocateService,
     RemoveService,
     RecordTaskAccess,

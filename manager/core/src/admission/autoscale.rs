@@ -1,13 +1,13 @@
-//! The replica count of autoscaled services.
+//! Scaling with the load: the replica count of autoscaled services, and waking a service that has scaled to zero.
 
 use std::sync::Arc;
 
 use swarm_model::{ServiceId, ServiceSpec};
 
 use super::service::UpdateService;
-use super::{Admission, AdmissionDecision, AdmittedCommand, Command};
+use super::{Admission, AdmissionDecision, AdmittedCommand, Claims, Command, CommandSubject};
 use crate::store::Action;
-use crate::views::{ApiError, lookup};
+use crate::views::{ApiError, ServiceView, lookup};
 
 /// A decision of the autoscaler. It passes the same checks as an operator's change of the count.
 #[derive(Debug)]
@@ -31,6 +31,31 @@ impl ScaleService {
             }),
             done @ AdmissionDecision::AlreadyDone(_) => done,
         })
+    }
+}
+
+/// Wakes a service and those that it uses. For an awake service, it restarts the idle period.
+#[derive(Debug, Clone)]
+pub struct WakeService(pub String);
+
+impl Command for WakeService {
+    type Response = ServiceView;
+    /// A request wakes a service on a full disk too.
+    const NEEDS_DISK_SPACE: bool = false;
+
+    fn admit(self, admission: &mut Admission<'_>) -> Result<AdmissionDecision, ApiError> {
+        let service = lookup::service(admission.store, &self.0)?;
+        if service.spec.stopped {
+            return Err(ApiError::FailedPrecondition(format!(
+                "cannot wake service {0}: it is stopped; to start it: swarmctl start {0}",
+                service.spec.name
+            )));
+        }
+        Ok(AdmissionDecision::Propose(AdmittedCommand {
+            actions: vec![Action::SetAsleep { service: service.id, is_asleep: false }],
+            claims: Claims { services: vec![service.id], ..Claims::default() },
+            subject: CommandSubject::Service(service.id),
+        }))
     }
 }
 

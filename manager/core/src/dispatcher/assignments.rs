@@ -14,6 +14,7 @@ use super::image_pulls::ImagePulls;
 use super::writable_layers::keeps_writable_layer;
 use super::{DrainGates, route_backends};
 use crate::interface::{Effect, SessionId};
+use crate::orchestrator::is_equivalent;
 use crate::store::Store;
 
 #[derive(Debug)]
@@ -35,6 +36,8 @@ pub(crate) struct Assignments {
     /// The task specs that are sent to agents, shared by all tasks of a revision.
     specs: BTreeMap<(ServiceId, u64), Arc<TaskSpec>>,
     pub image_pulls: ImagePulls,
+    /// The services that sleep while they are idle.
+    pub sleeping_candidates: BTreeSet<ServiceId>,
 }
 
 impl Assignments {
@@ -46,6 +49,7 @@ impl Assignments {
             dirty_nodes: BTreeSet::new(),
             specs: BTreeMap::new(),
             image_pulls: ImagePulls::default(),
+            sleeping_candidates: BTreeSet::new(),
         }
     }
 
@@ -180,7 +184,8 @@ impl Assignments {
             route_ports: route_backends::proxy_target_ports(service, task, store),
             required_ports: required_ports(store, service, task),
             keeps_files: keeps_writable_layer(store, service, task),
-            can_sleep: false,
+            can_sleep: self.sleeping_candidates.contains(&service.id)
+                && is_equivalent(service, task.revision),
             settings_version: if service.spec.is_standalone() { service.version } else { 0 },
         })
     }

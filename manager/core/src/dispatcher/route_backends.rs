@@ -5,8 +5,8 @@ use std::net::SocketAddrV4;
 use std::sync::Arc;
 
 use swarm_model::{
-    CanaryWeight, FileKind, ForwardAuth, Route, RouteBackend, RoutedService, Secret, Service, ServiceSpec,
-    Task, TaskStatus, UpdateState, parse_htpasswd,
+    CanaryWeight, FileKind, ForwardAuth, Route, RouteBackend, RoutedService, Secret, Service, ServiceId,
+    ServiceSpec, Task, TaskStatus, UpdateState, parse_htpasswd,
 };
 
 use super::promotion;
@@ -19,6 +19,7 @@ pub(crate) struct BackendSource<'a> {
     /// The tasks of a service that may get new requests.
     pub eligible_tasks: &'a dyn Fn(&Service) -> Vec<Arc<Task>>,
     pub observed: &'a TaskObservations,
+    pub sleeping_candidates: &'a BTreeSet<ServiceId>,
 }
 
 pub(super) fn service_row(service: &Service, store: &Store, tasks: &BackendSource<'_>) -> RoutedService {
@@ -68,7 +69,7 @@ pub(super) fn service_row(service: &Service, store: &Store, tasks: &BackendSourc
         password_files: password_files(routes.iter().map(|(route, _)| route), store),
         auth_backends: auth_backends(service, tasks, store, all.observed),
         name: service.spec.name.clone(),
-        can_sleep: false,
+        can_sleep: all.sleeping_candidates.contains(&service.id),
         routes,
     }
 }

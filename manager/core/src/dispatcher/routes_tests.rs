@@ -25,7 +25,11 @@ fn store_with(paths: [&[&str]; 2]) -> Store {
 }
 
 fn flush(routes: &mut Routes, store: &Store, seconds: u64) -> Option<RoutesDelta> {
-    let tasks = RouteTasks { eligible_tasks: &|_| Vec::new(), observed: &TaskObservations::default() };
+    let tasks = RouteTasks {
+        eligible_tasks: &|_| Vec::new(),
+        observed: &TaskObservations::default(),
+        sleeping_candidates: &[].into(),
+    };
     let mut effects = Vec::new();
     routes.flush(Timestamp::from_micros(seconds * 1_000_000), store, &tasks, &mut effects);
     effects.into_iter().find_map(|effect| match effect {

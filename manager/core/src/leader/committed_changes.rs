@@ -29,6 +29,7 @@ impl Leader {
             StoreChange::Node(id) => self.node_changed(*id, cx),
             StoreChange::NodeRemoved(node) => self.node_removed(node, cx),
             StoreChange::Service { service, before } => self.service_changed(*service, before.as_deref(), cx),
+            StoreChange::Sleep(id) => self.sleep_changed(*id, cx),
             StoreChange::ServiceRemoved(service) => {
                 self.dispatcher.service_removed(service, store);
                 self.autoscalers.forget(service.id, &mut self.observed);
@@ -58,6 +59,7 @@ impl Leader {
                     .record_removal(Change::TaskRemoved { task: task.id, service: task.service });
             }
             StoreChange::File(id) => {
+                self.planner.file_changed();
                 store.file(*id).into_iter().for_each(|it| self.dispatcher.file_changed(it, store))
             }
             StoreChange::Certificate(host) => self.dispatcher.certificate_changed(host),
@@ -150,6 +152,14 @@ impl Leader {
         self.dispatcher.service_changed(service, before, &self.observed, cx.store);
         self.autoscalers.track(service, &mut self.observed, &mut self.timers);
         self.planner.service_changed(service, before, &mut self.observed, cx.store);
+        cx.change_tracker.mark_changed(id);
+    }
+
+    fn sleep_changed(&mut self, id: ServiceId, cx: &mut Context<'_>) {
+        let Some(service) = cx.store.service(id) else { return };
+        self.dispatcher.sleep_changed(service, cx.store);
+        self.autoscalers.track(service, &mut self.observed, &mut self.timers);
+        self.planner.sleep_changed(service, cx.store, cx.now);
         cx.change_tracker.mark_changed(id);
     }
 

@@ -3,6 +3,7 @@
 mod backends;
 mod changes;
 mod route_rows;
+mod sleep;
 mod volume_orders;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,6 +39,8 @@ pub(crate) struct Dispatcher {
     /// The services and ports that routes used for forward authentication after the last change of a service.
     auth_targets: BTreeSet<(ServiceId, u16)>,
     drain_gates: DrainGates,
+    /// The first version of the route table that shows whether a service is asleep.
+    sleep_versions: BTreeMap<ServiceId, u64>,
     /// Whether tasks on nodes that have not reported yet are presumed to be running.
     presumes_running: bool,
     /// The `host:port` addresses of the managers, as last sent to every connected node. A node with only outdated
@@ -57,6 +60,7 @@ impl Dispatcher {
             routes: Routes::new(term, store),
             auth_targets: route_rows::auth_targets(store),
             drain_gates: DrainGates::default(),
+            sleep_versions: BTreeMap::new(),
             presumes_running: false,
             managers: raft_membership::manager_addresses(store),
             sent_roots: Arc::from(""),
@@ -263,6 +267,7 @@ impl Dispatcher {
         let (serving, mesh) = (&observed.serving, &self.mesh);
         let offered = |service: &Service| {
             let tasks = cx.store.tasks_of_service(service.id).filter(|task| serving.is_backend(task.id));
+            let tasks = tasks.filter(|_| !service.is_asleep());
             let backends = tasks.filter_map(|task| Some((task.address?, task.clone()))).collect();
             mesh.select_backends(backends, |(address, _)| *address)
                 .into_iter()
@@ -272,7 +277,11 @@ impl Dispatcher {
         self.routes.flush(
             cx.now,
             cx.store,
-            &RouteTasks { eligible_tasks: &offered, observed: &observed.tasks },
+            &RouteTasks {
+                eligible_tasks: &offered,
+                observed: &observed.tasks,
+                sleeping_candidates: &self.assignments.sleeping_candidates,
+            },
             cx.effects,
         );
         let misses_agent = || observed.fleet.has_missing_agent(|node| self.routes.is_proxy_node(node));

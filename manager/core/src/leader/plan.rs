@@ -21,6 +21,7 @@ mod place;
 mod rebalance;
 mod reconcile;
 mod route_handover;
+mod sleep;
 mod stack_data;
 mod stop_order;
 mod warm_copies;
@@ -43,6 +44,7 @@ use dirty_slots::DirtySlots;
 pub(crate) use moves::drain_moves;
 use pending_addresses::PendingAddresses;
 pub(super) use rebalance::{FIRST_REBALANCE_DELAY, REBALANCE_INTERVAL};
+use sleep::Sleepers;
 use stop_order::StoppingDependants;
 
 /// The maximum number of actions per log entry; the rest go into the next entry. No heartbeat is sent while an entry is
@@ -75,6 +77,8 @@ pub(super) struct PlanDraft<'s> {
     waiting_services: Vec<ServiceId>,
     /// The services that are reconciled only after a pending command that changes them is applied.
     postponed_services: Vec<ServiceId>,
+    /// The asleep services that this plan wakes.
+    woken_services: BTreeSet<ServiceId>,
 }
 
 impl<'s> PlanDraft<'s> {
@@ -103,6 +107,7 @@ impl<'s> PlanDraft<'s> {
             unfinished_services: Vec::new(),
             waiting_services: Vec::new(),
             postponed_services: Vec::new(),
+            woken_services: BTreeSet::new(),
         }
     }
 
@@ -127,6 +132,7 @@ pub(crate) struct Planner {
     unleased_since: BTreeMap<TaskId, Timestamp>,
     waiting_dependants: WaitingDependants,
     stopping_dependants: StoppingDependants,
+    sleepers: Sleepers,
 }
 
 impl Planner {
@@ -138,7 +144,10 @@ impl Planner {
         let mut planner =
             Self { dirty_services: store.service_ids().collect(), unleased_since, ..Self::default() };
         store.nodes().for_each(|node| planner.state.upsert_node(node, fleet));
-        store.service_ids().for_each(|id| planner.stopping_dependants.refresh(id, store));
+        for id in store.service_ids() {
+            planner.stopping_dependants.refresh(id, Vec::new(), store);
+            planner.sleepers.service_changed(id, store);
+        }
         store.tasks().for_each(|task| planner.state.add_task(task, store));
         planner
     }
@@ -166,6 +175,7 @@ impl Planner {
             self.state.uncommitted_tasks = Some(Vec::new());
             return moves;
         }
+        self.decide_sleep(&mut draft);
         while !draft.is_full()
             && let Some(service) = self.dirty_services.pop_first()
         {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use swarm_model::{
     AgentMessage, ClusterEncryption, DesiredState, EngineDescription, ManagerMessage, NodeId, NodeState,
-    Registration, ShutdownNotice, Task, TaskId, TaskState, TaskStatus, Timestamp, Welcome,
+    Registration, RouteTraffic, ShutdownNotice, Task, TaskId, TaskState, TaskStatus, Timestamp, Welcome,
 };
 
 use super::faulty_nodes::{FAULT_CHECK_INTERVAL, has_traffic_fault};
@@ -173,14 +173,18 @@ impl Leader {
             AgentMessage::MeshApplied(version) => self.dispatcher.acknowledge_mesh(node, version),
             AgentMessage::NetworksApplied(version) => self.dispatcher.acknowledge_networks(node, version),
             AgentMessage::RoutesApplied(applied) => self.dispatcher.acknowledge_routes(node, applied),
-            AgentMessage::Traffic(entries) => {
-                self.dispatcher.start_routes();
-                for service in self.observed.traffic.record_requests(node, entries, store, cx.now) {
-                    self.timers.set_if_earlier(Timer::Service(service), cx.now + CANARY_CHECK_INTERVAL);
-                }
+            AgentMessage::Traffic(entries) => self.on_traffic(node, entries, cx),
+            AgentMessage::Demand(services) => {
+                services.into_iter().for_each(|id| self.planner.record_demand(id, store, cx.now))
             }
-            AgentMessage::Demand(_) => {}
             AgentMessage::NeedFullTables => self.dispatcher.resend_all(node, store),
+        }
+    }
+
+    fn on_traffic(&mut self, node: NodeId, entries: Vec<RouteTraffic>, cx: &Context<'_>) {
+        self.dispatcher.start_routes();
+        for service in self.observed.traffic.record_requests(node, entries, cx.store, cx.now) {
+            self.timers.set_if_earlier(Timer::Service(service), cx.now + CANARY_CHECK_INTERVAL);
         }
     }
 

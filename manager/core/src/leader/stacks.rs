@@ -204,7 +204,8 @@ impl DeploymentCheck<'_> {
         store: &Store,
         now: Timestamp,
     ) -> DeployProgress {
-        if service.spec.stopped {
+        // An asleep service is unchanged, because every change wakes it until it is verified.
+        if service.is_stopped_or_asleep() {
             return DeployProgress::Done;
         }
         // During a rollback, a service that failed earlier and does not recover counts as a failure too.

@@ -28,6 +28,8 @@ pub(crate) enum Timer {
     /// Unevenly placed tasks may be moved.
     Rebalance,
     Autoscale,
+    /// Idle services may fall asleep.
+    Sleep,
     /// Stack deployments may have progressed.
     Stacks,
     /// A service is due for reconciliation, e.g. after a restart delay or an update's monitor period.

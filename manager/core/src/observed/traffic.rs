@@ -169,7 +169,12 @@ impl Traffic {
     }
 
     pub fn has_current_report(&self, node: NodeId, now: Timestamp) -> bool {
-        self.concurrency.get(&node).is_some_and(|report| now.since(report.at) < TRAFFIC_REPORT_TTL)
+        self.current_report_time(node, now).is_some()
+    }
+
+    /// Returns when the node's proxy last reported, unless that report has expired.
+    pub fn current_report_time(&self, node: NodeId, now: Timestamp) -> Option<Timestamp> {
+        self.concurrency.get(&node).map(|report| report.at).filter(|at| now.since(*at) < TRAFFIC_REPORT_TTL)
     }
 
     /// The service's requests in flight on all nodes with a current report, in thousandths.

@@ -122,6 +122,9 @@ impl OverviewCache {
                     activity.description, summarize_service.running, summarize_service.desired
                 )
             }
+            (_, Some(ServiceDiagnosis { summarize_service, .. })) if summarize_service.is_asleep => {
+                "asleep".to_owned()
+            }
             (_, Some(ServiceDiagnosis { summarize_service, .. })) if summarize_service.is_stopped => {
                 "stopped".to_owned()
             }
@@ -131,7 +134,8 @@ impl OverviewCache {
                 summarize_service.job_status.clone()
             }
             (_, Some(ServiceDiagnosis { summarize_service, .. })) => {
-                format!("{} of {} running", summarize_service.running, summarize_service.desired)
+                let (running, desired) = (summarize_service.running, summarize_service.desired);
+                format!("{running} of {desired} running{}", kept_awake_suffix(view, service))
             }
             (_, None) => "new".to_owned(),
         };
@@ -285,6 +289,20 @@ fn explain_stack(view: &LeaderView<'_>, overview: &ClusterOverview, stack: &Arc<
     }
 }
 
+/// Names the user that keeps an idle service awake. The names of other stacks may be hidden from the caller.
+fn kept_awake_suffix(view: &LeaderView<'_>, service: &Service) -> String {
+    let user = view.plan_state.kept_awake_by.get(&service.id).and_then(|id| view.store.service(*id));
+    match user {
+        None => String::new(),
+        Some(user)
+            if crate::store::stack_of(&user.spec.labels) == crate::store::stack_of(&service.spec.labels) =>
+        {
+            format!(", kept awake by {}", user.spec.name)
+        }
+        Some(_) => ", kept awake by a service outside its stack".to_owned(),
+    }
+}
+
 /// Describes a deployed stack by its services' current state, as its stored status covers only the deployment.
 fn deployed_stack_state(services: &[&super::ServiceOverview]) -> &'static str {
     let summaries = || services.iter().map(|service| &service.summary);
@@ -294,6 +312,8 @@ fn deployed_stack_state(services: &[&super::ServiceOverview]) -> &'static str {
         "deployed, but has a problem"
     } else if summaries().any(|it| it.is_stopped) {
         if summaries().all(|it| it.is_stopped) { "stopped" } else { "partly stopped" }
+    } else if summaries().any(|it| it.is_asleep) {
+        if summaries().any(|it| it.running > 0) { "partly asleep" } else { "asleep" }
     } else {
         "runs as deployed"
     }

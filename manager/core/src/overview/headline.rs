@@ -44,7 +44,9 @@ pub(super) fn summarize_problems(problems: &[Problem]) -> String {
 
 /// Summarizes the healthy parts. `unresponsive` counts the nodes with a stale report that are not marked down yet.
 pub(super) fn describe_healthy_parts(overview: &ClusterOverview, unresponsive: usize) -> String {
-    let services = format!("{}{}", describe_services(overview), describe_stopped_services(overview));
+    let services = describe_services(overview)
+        + &list_services(overview, "asleep", |it| it.is_asleep)
+        + &list_services(overview, "stopped", |it| it.is_stopped);
     let nodes = &overview.nodes;
     let ready = nodes.iter().filter(|node| node.view.state == NodeState::Ready).count() - unresponsive;
     let managers = nodes.iter().filter_map(|node| node.view.manager_status);
@@ -85,8 +87,12 @@ fn describe_services(overview: &ClusterOverview) -> String {
         overview.services.iter().filter(is_healthy).map(|it| &*it.summary.id).collect();
     let moving = overview.activities.iter().filter(|it| it.subject.kind == ObjectKind::Service);
     let moving = moving.filter(|it| well.contains(&*it.subject.id)).count();
-    let well =
-        overview.services.iter().filter(|it| is_healthy(it) && !it.summary.is_stopped).count() - moving;
+    let well = overview
+        .services
+        .iter()
+        .filter(|it| is_healthy(it) && !it.summary.is_stopped && !it.summary.is_asleep)
+        .count()
+        - moving;
     let changing = match moving {
         0 => String::new(),
         1 => ", one is starting or updating".to_owned(),
@@ -106,14 +112,18 @@ fn describe_services(overview: &ClusterOverview) -> String {
     }
 }
 
-/// Lists the stopped services, e.g. ` Stopped: db, web.`
-fn describe_stopped_services(overview: &ClusterOverview) -> String {
-    let stopped = overview.services.iter().filter(|service| service.summary.is_stopped);
-    let names: Vec<&str> = stopped.map(|service| service.summary.name.as_str()).collect();
+/// Lists the services that are in `state`, e.g. ` Stopped: db, web.`
+fn list_services(
+    overview: &ClusterOverview,
+    state: &str,
+    has_state: fn(&super::ServiceSummary) -> bool,
+) -> String {
+    let listed = overview.services.iter().filter(|service| has_state(&service.summary));
+    let names: Vec<&str> = listed.map(|service| service.summary.name.as_str()).collect();
     match names.len() {
         0 => String::new(),
-        1..=MAX_LISTED_NAMES => format!(" Stopped: {}.", names.join(", ")),
-        more => format!(" {more} services are stopped."),
+        1..=MAX_LISTED_NAMES => format!(" {}: {}.", capitalize(state), names.join(", ")),
+        more => format!(" {more} services are {state}."),
     }
 }
 

@@ -16,6 +16,8 @@ use crate::views::{LeaderView, wording};
 
 /// An outage shorter than this is not reported, because it may be a quick restart.
 const OUTAGE_GRACE: Duration = Duration::from_secs(10);
+/// A wake that takes longer is reported. A shorter limit would raise an alert at each wake of a slow application.
+const WAKE_GRACE: Duration = Duration::from_secs(60);
 /// A task that was created this soon after another task's end counts as its replacement.
 const MAX_REPLACEMENT_GAP: Duration = Duration::from_secs(5);
 /// If a slot has more tasks than this, older ones may have been pruned, including one that had been ready.
@@ -42,7 +44,13 @@ pub(super) fn find_outage(
     let is_desired = |task: &&Task| task.outcome.is_none() && task.desired <= DesiredState::Running;
     let newest = tasks.iter().copied().filter(is_desired).max_by_key(|task| (task.created_at, task.id));
     let has_run = !is_first_start(view, service, &tasks);
-    let (since, mut due) = if has_run {
+    let woke_at = service
+        .sleep_state
+        .map(|state| state.since)
+        .filter(|since| tasks.iter().all(|task| ready_until(view, task).is_none_or(|until| until < *since)));
+    let (since, mut due) = if let Some(since) = woke_at {
+        (since, since + WAKE_GRACE)
+    } else if has_run {
         let since = down_since(view, &tasks).unwrap_or(service.updated_at);
         (since, since + OUTAGE_GRACE)
     } else {

@@ -64,7 +64,7 @@ struct SlotCounts {
 
 impl ServiceDiagnosis {
     pub fn compute(view: &LeaderView<'_>, service: &Arc<Service>, now: Timestamp) -> Self {
-        let is_stopped = service.spec.stopped;
+        let is_stopped = service.is_stopped_or_asleep();
         let mut assessor = SlotAssessor::new(view, service, now);
         let mut counts = SlotCounts {
             desired: if is_stopped {
@@ -215,7 +215,7 @@ fn missing_slots_problem(
     due: &mut Option<Timestamp>,
     now: Timestamp,
 ) -> Option<SlotProblem> {
-    let at = service.updated_at.max(view.observed.elected_at) + CREATION_TIMEOUT;
+    let at = service.desired_since().max(view.observed.elected_at) + CREATION_TIMEOUT;
     if at > now {
         *due = Some(due.map_or(at, |due| due.min(at)));
         return None;
@@ -225,7 +225,7 @@ fn missing_slots_problem(
         .map(StatusReason::text)
         .next()
         .unwrap_or_else(|| "the managers have not created the tasks yet".to_owned());
-    Some(service_wide_problem(SlotCause::StartTimedOut(cause), service.updated_at, missing as usize))
+    Some(service_wide_problem(SlotCause::StartTimedOut(cause), service.desired_since(), missing as usize))
 }
 
 fn paused_update_problem(service: &Service) -> Option<SlotProblem> {
@@ -247,8 +247,10 @@ fn paused_update_problem(service: &Service) -> Option<SlotProblem> {
 fn summarize_service(view: &LeaderView<'_>, service: &Service, counts: &mut SlotCounts) -> ServiceSummary {
     let spec = &service.spec;
     let mut slots = std::mem::take(&mut counts.slots);
-    if let Some(wanted) =
-        spec.mode.slot_count().filter(|slots| !spec.stopped && *slots as usize <= ServiceSummary::MAX_SLOTS)
+    if let Some(wanted) = spec
+        .mode
+        .slot_count()
+        .filter(|slots| !service.is_stopped_or_asleep() && *slots as usize <= ServiceSummary::MAX_SLOTS)
     {
         let missing = (1..=wanted).filter(|slot| !slots.iter().any(|(known, _)| known == slot));
         let missing: Vec<u32> = missing.take((wanted as usize).saturating_sub(slots.len())).collect();
@@ -269,6 +271,7 @@ fn summarize_service(view: &LeaderView<'_>, service: &Service, counts: &mut Slot
         depends_on: spec.depends_on.keys().cloned().collect(),
         endpoints: describe_endpoints(&service.ports, &spec.routes, &view.store.proxy_settings().options),
         is_stopped: spec.stopped,
+        is_asleep: service.is_asleep(),
         job_status: if spec.mode.is_job() && !spec.stopped {
             job_status(view, service, counts)
         } else {
@@ -315,7 +318,7 @@ fn activity(
     slot_problems: &[SlotProblem],
     has_outage: bool,
 ) -> Option<Activity> {
-    if service.spec.mode.is_job() || service.spec.stopped {
+    if service.spec.mode.is_job() || service.is_stopped_or_asleep() {
         return None;
     }
     let name = &service.spec.name;
@@ -337,7 +340,7 @@ fn activity(
                     _ => "is starting".to_owned(),
                 };
                 let progress = vec![format!("{} of {} running", counts.running, counts.desired)];
-                let since = service.updated_at;
+                let since = service.desired_since();
                 Activity { subject, description, since, progress, expected_end: None, undo: None }
             },
         );

@@ -141,6 +141,7 @@ pub struct ServiceSummary {
     /// A job's next run or progress. Empty if the service is not a job.
     pub job_status: String,
     pub is_stopped: bool,
+    pub is_asleep: bool,
 }
 
 impl ServiceSummary {

@@ -39,6 +39,8 @@ pub(crate) struct PlanState {
     pub awaiting_address: BTreeMap<AwaitedAddress, BTreeSet<ServiceId>>,
     /// For operators, the reasons why each service's last plan deferred or skipped actions.
     pub status_reasons: BTreeMap<ServiceId, Vec<StatusReason>>,
+    /// The idle services that would sleep, each with an active service that uses it.
+    pub kept_awake_by: BTreeMap<ServiceId, ServiceId>,
     /// The services to reconcile again when one of their tasks starts.
     awaiting_start: BTreeSet<ServiceId>,
     /// The services whose waiting tasks are to be placed again.

@@ -20,6 +20,7 @@ pub struct RouteView {
     pub service: ServiceId,
     pub service_name: String,
     pub running_tasks: u32,
+    pub is_asleep: bool,
     /// The name of the service that serves the address while this route is on standby.
     pub standby_for: Option<String>,
     /// Why the route's forward authentication fails every request.
@@ -46,6 +47,7 @@ impl Query for ListRoutes {
                     route: route.clone(),
                     service: service.id,
                     service_name: service.spec.name.clone(),
+                    is_asleep: service.is_asleep(),
                     running_tasks: if route.has_backends() {
                         view.observed.serving.running_count(service.id)
                     } else {

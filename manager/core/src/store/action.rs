@@ -183,6 +183,11 @@ pub(crate) enum Action {
         revision: u64,
         update: UpdateStatus,
     },
+    /// Puts a service to sleep or wakes it. Changes no version, and has no effect on a stopped or removed service.
+    SetAsleep {
+        service: ServiceId,
+        is_asleep: bool,
+    },
     /// Frees the service's name and ports. Its tasks are then stopped and forgotten.
     RemoveService {
         service: ServiceId,

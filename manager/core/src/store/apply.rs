@@ -44,6 +44,8 @@ pub(crate) enum StoreChange {
     /// The service is hidden from now on. Its record stays until its tasks are gone.
     ServiceRemoved(Arc<Service>),
     ServiceForgotten(ServiceId),
+    /// The service fell asleep, or woke or was already awake.
+    Sleep(ServiceId),
     TaskCreated(TaskId),
     /// A task was updated. The value is its previous state.
     TaskUpdated(Arc<Task>),
@@ -239,6 +241,7 @@ impl Store {
             Action::SetUpdateStatus { service, revision, update } => {
                 self.set_update_status(service, revision, update)
             }
+            Action::SetAsleep { service, is_asleep } => Ok(self.set_asleep(stamp, service, is_asleep)),
             Action::RemoveService { service } => self.remove_service(stamp, service),
             Action::ForgetService { service } => self.forget_service(stamp, service),
             Action::AbandonData { service, slot, from } => self.abandon_data(stamp, service, slot, from),

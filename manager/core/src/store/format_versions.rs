@@ -142,6 +142,7 @@ enums! {
         UpdateService(update),
         #[since(13, "--autoscale")] ScaleService { service, base, replicas, reason },
         SetUpdateStatus { service, revision, update },
+        #[since(14, "sleeping services")] SetAsleep { service, is_asleep },
         RemoveService { service },
         ForgetService { service },
         #[since(2, "service relocate")] AbandonData { service, slot, from },

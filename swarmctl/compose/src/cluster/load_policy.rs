@@ -1,6 +1,6 @@
-//! `x-swarm.autoscale` and `x-swarm.canary`.
+//! `x-swarm.autoscale`, `x-swarm.canary` and `x-swarm.sleep`.
 
-use swarm_model::{Autoscale, CanaryPolicy, ServiceMode, ServiceSpec, SpecError};
+use swarm_model::{Autoscale, CanaryPolicy, ServiceMode, ServiceSpec, SleepPolicy, SpecError};
 
 use crate::error::Error;
 use crate::load_policy_syntax as syntax;
@@ -8,6 +8,7 @@ use crate::yaml_node::{Map, Node};
 
 const AUTOSCALE_KEYS: &str = "valid keys: min, max, cpu, concurrency, scale_down_after";
 const CANARY_KEYS: &str = "valid keys: steps, interval, promote";
+const SLEEP_KEYS: &str = "valid keys: after, whole_stack";
 
 /// Sets the autoscaling policy, and clamps the replica count to its bounds. `spec.mode` must already be set.
 pub fn apply_autoscale(mapping: &Node, spec: &mut ServiceSpec) -> Result<(), Error> {
@@ -33,11 +34,32 @@ pub fn parse_canary(mapping: &Node) -> Result<CanaryPolicy, Error> {
     Ok(policy)
 }
 
-/// Reports an invalid autoscale or canary policy at its key. Call it last, because validation needs the routes.
+/// Parses an idle period, or a mapping with the period in `after`.
+pub fn parse_sleep(value: &Node) -> Result<SleepPolicy, Error> {
+    let period = |node: &Node| syntax::idle_period(&text(node)).map_err(|error| error.at(&node.position));
+    let Some(keys) = value.map() else {
+        return Ok(SleepPolicy { after: period(value)?, whole_stack: false });
+    };
+    let (mut after, mut whole_stack) = (None, false);
+    for (key, node) in keys {
+        let result = match key.as_str() {
+            "after" => period(node).map(|period| after = Some(period)),
+            "whole_stack" => super::x_swarm::parse_bool(node).map(|is_set| whole_stack = is_set),
+            _ => Err(node.error("is an unknown key").advice(SLEEP_KEYS)),
+        };
+        result.map_err(|error| error.under_key(key))?;
+    }
+    let after =
+        after.ok_or_else(|| value.error("has no after").advice("add the idle period, e.g. after: 15m"))?;
+    Ok(SleepPolicy { after, whole_stack })
+}
+
+/// Reports an invalid autoscale, canary or sleep policy at its key. Call it last, because validation needs the routes.
 pub fn check(x_swarm: &Node, spec: &ServiceSpec) -> Result<(), Error> {
     // Other errors are reported later, at the line of the service.
-    if (spec.autoscale.is_some() || spec.canary.is_some())
-        && let Err(SpecError::Invalid { field: key @ ("autoscale" | "canary"), reason }) = spec.validate()
+    if (spec.autoscale.is_some() || spec.canary.is_some() || spec.sleep.is_some())
+        && let Err(SpecError::Invalid { field: key @ ("autoscale" | "canary" | "sleep"), reason }) =
+            spec.validate()
     {
         let error = x_swarm.get(key).unwrap_or(x_swarm).error(format!("is invalid: {reason}"));
         return Err(error.advice(format!("fix or remove `{key}`")).under_key(key));

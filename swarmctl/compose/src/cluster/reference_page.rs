@@ -51,7 +51,7 @@ x-swarm:
     ports: false # do not wait for listeners on the route ports and the predecessor's ports; default: true
   # Change the replica count with the load. Without `deploy.replicas`, the count starts at min. Same as `--autoscale`.
   autoscale:
-    min: 2               # default: 1; scaling to zero is not supported
+    min: 2               # default: 1; to scale to zero, use `sleep`
     max: 10              # required
     cpu: 0.5             # the target CPUs per task; 0 (default) for no CPU target
     concurrency: 50      # the target requests in flight per task, which needs a route; 0 (default) for no such target
@@ -61,6 +61,10 @@ x-swarm:
     steps: [5, 25, 50] # ascending percentages; default: [5, 25, 50]
     interval: 1m       # the shortest duration of a step; default: 1m
     promote: auto      # auto (default), or manual to wait for `swarmctl service promote` after the last step
+  # Stop the tasks while there are no requests. Needs a route. Short form: `sleep: 15m`, same as `--sleep-after`. See sleep.md.
+  sleep:
+    after: 15m        # the idle period, from 1s to 720h; required
+    whole_stack: true # all services of the stack sleep with this one; default: false, only its dependencies
   # Send all connections from one client address to the same task.
   session_affinity: client-ip
   # Report a failing health check instead of replacing the task.

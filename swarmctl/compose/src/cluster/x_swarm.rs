@@ -33,6 +33,7 @@ pub fn apply(
             "canary" => {
                 load_policy::parse_canary(node).map(|policy| draft.service.spec.canary = Some(policy))
             }
+            "sleep" => load_policy::parse_sleep(node).map(|policy| draft.service.spec.sleep = Some(policy)),
             "readiness" => parse_readiness(node).map(|policy| draft.service.spec.readiness = policy),
             "idle" => Err(scale_to_zero_error().at(&node.position)),
             "session_affinity" => {
@@ -71,7 +72,7 @@ pub fn apply(
     load_policy::check(extension, &draft.service.spec)
 }
 
-fn parse_bool(node: &Node) -> Result<bool, Error> {
+pub(super) fn parse_bool(node: &Node) -> Result<bool, Error> {
     match node.value {
         Value::Bool(value) => Ok(value),
         _ => parse_choice(node, &[("true", true), ("false", false)]),

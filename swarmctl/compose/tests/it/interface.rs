@@ -28,6 +28,8 @@ fn examples() -> Vec<Value> {
         routed("autoscale", json!({ "max": 10, "concurrency": 50, "scale_down_after": "5m" })),
         routed("readiness", json!({ "timeout": "1m", "ports": false })),
         routed("canary", json!({ "steps": [5, 25], "interval": "1m" })),
+        routed("sleep", json!("15m")),
+        routed("sleep", json!({ "after": "15m", "whole_stack": true })),
     ];
     let rules = [
         json!({ "allow": ["10.0.0.0/8"], "basic_auth": "certificate", "forward_auth": "http://auth", "hsts": true }),

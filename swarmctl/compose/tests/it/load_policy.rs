@@ -30,6 +30,15 @@ fn the_count_starts_at_min_unless_replicas_is_set() {
 }
 
 #[test]
+fn sleep_is_a_period_or_a_mapping() {
+    for (policy, expected) in
+        [("sleep: 15m", "900s"), ("sleep: {after: 72h, whole_stack: true}", "259200s, whole stack")]
+    {
+        assert_eq!(stack(policy, "").unwrap().services["web"].spec.sleep.unwrap().to_string(), expected);
+    }
+}
+
+#[test]
 fn a_canary_has_defaults() {
     for (policy, expected) in [
         ("canary: {}", "steps=5:25:50,interval=60s,promote=auto"),
@@ -61,12 +70,15 @@ fn an_autoscaled_service_is_not_a_single_container() {
 #[test]
 fn errors_name_the_line_and_key() {
     for (policy, column, expected) in [
-        ("autoscale: {min: 0}", 19, "autoscale.min is invalid: scaling to zero is not supported"),
-        ("autoscale: {idle: 5m}", 19, "autoscale.idle is invalid: scaling to zero is not supported"),
-        ("idle: 5m", 7, "idle is invalid: scaling to zero is not supported"),
+        ("autoscale: {min: 0}", 19, "autoscale.min is invalid: the autoscaler keeps at least one replica"),
+        ("autoscale: {idle: 5m}", 19, "autoscale.idle is invalid: the autoscaler keeps at least one replica"),
+        ("idle: 5m", 7, "idle is invalid: the autoscaler keeps at least one replica"),
         ("autoscale: {cpu: 1}", 7, "autoscale has no max"),
         ("autoscale: {max: 2}", 7, "autoscale is invalid: needs a target: cpu, concurrency or both"),
         ("canary: {step: 5}", 16, "canary.step is an unknown key"),
+        ("sleep: 0s", 7, "sleep has the invalid value \"0s\""),
+        ("sleep: {whole_stack: true}", 7, "sleep has no after"),
+        ("sleep: {after: 1m, all: true}", 26, "sleep.all is an unknown key"),
         ("canary: {steps: [9, 5]}", 27, "canary.steps has the invalid value \"5\""),
         ("canary: {interval: 0s}", 16, "canary.interval has the invalid value \"0s\""),
         ("canary: {}", 7, "canary is invalid: needs at least two replicas, one for each version"),

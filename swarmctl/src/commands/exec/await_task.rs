@@ -29,7 +29,7 @@ struct TaskSelection {
     prefers_new_revision: bool,
 }
 
-/// Waits until `target` has a container. `target` is a task ID, `SERVICE.SLOT` or a service name.
+/// Waits until `target` has a container, and wakes its service if needed. `target` is a task ID, `SERVICE.SLOT` or a service name.
 pub async fn await_task(client: &Client, target: &str) {
     let (service, selection) = match client.tasks().get(v1::GetTaskRequest { task: target.to_owned() }).await
     {
@@ -60,6 +60,12 @@ async fn wait(client: &Client, name: &str, selection: &TaskSelection) {
     let (started, mut has_notified) = (Instant::now(), false);
     loop {
         let Ok(service) = service::get(client, name).await else { return };
+        if service.asleep
+            && selection.id.is_none()
+            && let Err(failure) = service::wake(client, name).await
+        {
+            return eprintln!("warning: {name} is asleep, and cannot be woken: {failure}");
+        }
         let Ok(tasks) = task::list_for_service(client, &service).await else { return };
         let (Some(limit), Some(spec)) = (wait_timeout(&service, &tasks, selection), &service.spec) else {
             return;

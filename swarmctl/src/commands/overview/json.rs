@@ -76,6 +76,7 @@ fn service_summary(service: &v1::ServiceSummary) -> Value {
         "Version": service.version,
         "Running": service.running,
         "Desired": service.desired,
+        "Asleep": service.asleep,
         "AnswersOn": service.answers_on,
         "HasProblem": service.has_problem,
     })

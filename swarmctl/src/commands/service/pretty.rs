@@ -116,6 +116,7 @@ fn format_mode(service: &v1::Service, spec: &v1::ServiceSpec) -> String {
     let (mode, running, desired) =
         (Mode::from_spec(spec).name(), service.running_tasks, service.desired_tasks);
     match service.completed_tasks {
+        None if service.asleep => format!("{mode}, asleep"),
         None => format!("{mode}, {running} of {desired} running"),
         Some(completed) => format!("{mode}, {completed} of {desired} completed, {running} running"),
     }
@@ -124,6 +125,9 @@ fn format_mode(service: &v1::Service, spec: &v1::ServiceSpec) -> String {
 fn print_load_policies(spec: &v1::ServiceSpec) {
     if let Some(policy) = spec.autoscale {
         print_field("Autoscale", &Autoscale::from(policy).to_string());
+    }
+    if let Some(policy) = spec.sleep {
+        print_field("Sleep after", &swarm_model::SleepPolicy::from(policy).to_string());
     }
     if let Some(policy) = spec.readiness {
         print_field("Readiness", &swarm_model::ReadinessPolicy::from(policy).to_string());

@@ -31,6 +31,7 @@ const EXPANDED: &[&str] = &[
     "service inspect web",
     "service logs web",
     "service promote web",
+    "service wake web",
     "service ps -f service=web -f name=other web",
     "service rollback web",
     "service scale web=2",

@@ -81,6 +81,11 @@ impl Reruns {
         // A service update during a deployment would turn off the deployment's rollback.
         let in_request = !changes.is_empty() || current.state() == v1::stack::State::Deploying;
         let stored = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
+        // A rerun would wake the services that it uses, although nothing has changed.
+        let is_in_stack = |spec: &v1::ServiceSpec| current.services.contains(&spec.name);
+        if !in_request && stored.iter().any(|it| it.asleep && it.spec.as_ref().is_some_and(is_in_stack)) {
+            return Ok(Self::default());
+        }
         let mut specs = Vec::new();
         for service in stored.iter().filter(|service| service.running_tasks == 0) {
             let Some(old) = service.spec.as_ref().filter(|it| !it.stopped && !Mode::from_spec(it).is_job())

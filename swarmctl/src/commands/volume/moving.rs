@@ -125,7 +125,11 @@ async fn wait_until_running(client: &Client, volume: &v1::Volume) -> bool {
             let uses_volume = |service: &&v1::Service| {
                 service.spec.as_ref().is_some_and(|spec| volume.services.contains(&spec.name))
             };
-            if services.iter().filter(uses_volume).all(|it| it.running_tasks > 0 || it.desired_tasks == 0) {
+            if services
+                .iter()
+                .filter(uses_volume)
+                .all(|it| it.running_tasks > 0 || it.desired_tasks == 0 || it.asleep)
+            {
                 return true;
             }
         }

@@ -119,6 +119,7 @@ impl Listed for v1::ListedRoute {
                 @if !self.standby_for.is_empty() { p.soft { "on standby for " (object_link(ObjectKind::Service, &self.standby_for)) } }
                 @else if !self.auth_failure.is_empty() { p { (marked(StatusMark::Error, &format!("all requests fail: {}", self.auth_failure))) } }
                 @else if is_redirect { p.soft { "redirect" } }
+                @else if self.asleep { p.soft { "asleep" } }
                 @else if self.running == 0 { p { (marked(StatusMark::Error, "no running task")) } }
             }
             td {

@@ -12,6 +12,7 @@ const COMMON_VALUES: &str = "1 0 -1 1024 0.5 true false 90s 1h30m 48h 64m 2GiB g
 const SPECIAL_VALUES: &[(&str, &str)] = &[
     ("autoscale", "min=2,max=4,cpu=0.5,concurrency=10,scale-down-after=1m off"),
     ("canary", "steps=5:50,interval=10s,promote=manual promote=auto on off"),
+    ("sleep-after", "15m off"),
     ("depends-on", "db=started db=healthy,restart db=completed,optional"),
     ("detach-keys", "ctrl-a,d"),
     ("device", "/dev/fuse /dev/fuse:/dev/x:rw vendor.com/gpu=0"),

@@ -36,6 +36,7 @@ mod scoped_reads;
 mod shared_hosts;
 mod shutdown_notices;
 mod sidecars;
+mod sleep;
 mod spread;
 mod stack_backups;
 mod stack_files;

@@ -158,7 +158,13 @@ impl Dispatcher {
 
     /// Drains the recently stopped tasks again, because the previous leader may have been draining them.
     pub fn resume_drains(&mut self, observed: &ObservedState, store: &Store, now: Timestamp) {
-        let is_stopping = |task: &Task| task.desired > DesiredState::Running && task.outcome.is_none();
+        // A task that sleep stopped was drained before that.
+        let has_slept = |task: &Task| {
+            let state = store.service(task.service).and_then(|service| service.sleep_state);
+            state.is_some_and(|state| state.is_asleep || task.desired_since < state.since)
+        };
+        let is_stopping =
+            |task: &Task| task.desired > DesiredState::Running && task.outcome.is_none() && !has_slept(task);
         for task in
             store.tasks().filter(|task| is_stopping(task) && now.since(task.desired_since) < DRAIN_TIMEOUT)
         {

@@ -104,14 +104,16 @@ impl Dispatcher {
                 || pre_update_ports(before) != pre_update_ports(service)
                 || before.spec.readiness != service.spec.readiness
                 || before.revision != service.revision && before.spec.keeps_identity()
+                || before.revision != service.revision && self.assignments.sleeping_candidates.contains(&id)
                 || before.version != service.version && service.spec.is_standalone()
         };
+        let reaches_tasks = before.is_some_and(reaches_tasks);
         if before.is_some_and(|before| before.spec.is_standalone()) {
             // The name and the live settings change within a revision.
             self.assignments.forget_service(id);
             store.tasks_of_service(id).for_each(|task| self.networks.mark_endpoints(task));
         }
-        if before.is_some_and(reaches_tasks) {
+        if reaches_tasks {
             for task in store.tasks_of_service(id) {
                 self.mark_assignment(task.id, store);
             }
@@ -139,6 +141,7 @@ impl Dispatcher {
     pub fn service_forgotten(&mut self, service: ServiceId) {
         self.assignments.forget_service(service);
         self.networks.forget_removed_service(service);
+        self.sleep_versions.remove(&service);
     }
 
     /// Marks a service as changed in its current and former networks, where its names or address may have changed.

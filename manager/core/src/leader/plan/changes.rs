@@ -108,7 +108,12 @@ impl Planner {
 
     /// Reconciles all slots of a changed or removed service, and the services that depend on it or share its node.
     pub fn invalidate_service(&mut self, service: &Service, store: &Store) {
-        self.stopping_dependants.refresh(service.id, store);
+        self.sleepers.service_changed(service.id, store);
+        self.reconcile_related(service, store);
+    }
+
+    pub(super) fn reconcile_related(&mut self, service: &Service, store: &Store) {
+        self.stopping_dependants.refresh(service.id, self.sleepers.needed_names(service.id, store), store);
         self.dirty_slots.invalidate(service.id);
         self.dirty_services.insert(service.id);
         self.wake_dependants(service.id, store);
@@ -117,7 +122,7 @@ impl Planner {
 
     pub fn service_forgotten(&mut self, id: ServiceId, store: &Store) {
         self.state.forget_service(id);
-        self.stopping_dependants.refresh(id, store);
+        self.stopping_dependants.refresh(id, Vec::new(), store);
         self.dirty_services.remove(&id);
         self.dirty_slots.invalidate(id);
     }

@@ -180,7 +180,8 @@ fn unmet_reason(
     let is_starting =
         |task: &Task| task.is_live() && !has_failed(task) && task.node.is_some_and(is_node_ready);
     let is_new = || tasks().next().is_none() && plan.desired_slots(other, store, observed) > 0;
-    let is_in_progress = || is_new() || tasks().any(is_starting);
+    // An asleep dependency wakes with its dependant.
+    let is_in_progress = || other.is_asleep() || is_new() || tasks().any(is_starting);
     unmet.filter(|_| dependency.required || is_in_progress())
 }
 
@@ -202,6 +203,8 @@ pub(super) fn dependency_forcing_restart<'s>(service: &'s Service, store: &Store
             | UpdateState::RollbackPaused => return None,
         },
     };
+    // A wake starts new tasks, which need no restart for an earlier update.
+    let since = service.sleep_state.map_or(since, |state| since.max(state.since));
     let was_replaced = |name: &str| {
         let other = store.service_by_name(name)?;
         let update = other.update.as_ref().filter(|update| {
@@ -221,7 +224,7 @@ pub(super) fn dependency_forcing_restart<'s>(service: &'s Service, store: &Store
     let mut restarting = service.spec.depends_on.iter().filter(|(_, dependency)| dependency.restart);
     let (name, _) = restarting.find(|(name, _)| was_replaced(name).is_some())?;
     let runs = !service.spec.mode.is_job()
-        && !service.spec.stopped
+        && !service.is_stopped_or_asleep()
         && store.tasks_of_service(service.id).any(|it| it.is_live());
     runs.then_some(name)
 }

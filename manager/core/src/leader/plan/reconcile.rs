@@ -8,7 +8,7 @@ use swarm_model::{Service, ServiceId, ServiceSpec, Task, TaskState, Timestamp, U
 use super::capacity::CapacityCheck;
 use super::dependencies::{dependency_forcing_restart, is_crash_tolerated};
 use super::node_condition::node_condition;
-use super::{MAX_PLAN_ACTIONS, PlanDraft, Planner, route_handover};
+use super::{MAX_PLAN_ACTIONS, PlanDraft, Planner, route_handover, sleep};
 use crate::leader::timers::Timer;
 use crate::observed::ObservedState;
 use crate::orchestrator::{
@@ -27,7 +27,8 @@ impl Planner {
         watch: &mut ChangeTracker,
     ) {
         let (store, now) = (draft.store, draft.now);
-        let Some(record) = store.service_record(id) else { return };
+        let woken = sleep::woken_record(id, draft);
+        let Some(record) = woken.as_ref().or_else(|| store.service_record(id)) else { return };
         if let Some(update) =
             dependency_restart_update(&record.service, store, now).filter(|_| !record.removed)
         {
@@ -37,16 +38,7 @@ impl Planner {
         if record.removed && route_handover::is_handing_over_routes(&record.service, &self.state, draft) {
             return draft.timers.set(Timer::Service(id), Some(now + route_handover::RECHECK_INTERVAL));
         }
-        let mut dependency_waits = if record.removed {
-            DependencyWaits::default()
-        } else {
-            self.waiting_dependants.find_waits(&record.service, &self.state, draft)
-        };
-        self.stopping_dependants.await_dependants(record, draft, &mut dependency_waits);
-        dependency_waits
-            .stop_blocker
-            .iter()
-            .for_each(|dependant| self.waiting_dependants.add(&dependant.service, id));
+        let dependency_waits = self.find_waits(record, draft);
         let (is_held, recheck_at) = (dependency_waits.stop_blocker.is_some(), dependency_waits.recheck_at);
         let nothing = BTreeSet::new();
         let known = self.dirty_slots.for_service(id).filter(|known| {
@@ -97,6 +89,21 @@ impl Planner {
         if !remaining.is_empty() {
             self.state.deferred_actions.insert(id, remaining);
         }
+    }
+
+    /// Returns what delays the start or stop of the service's tasks.
+    fn find_waits(&mut self, record: &ServiceRecord, draft: &PlanDraft<'_>) -> DependencyWaits {
+        let mut waits = if record.removed {
+            DependencyWaits::default()
+        } else {
+            self.waiting_dependants.find_waits(&record.service, &self.state, draft)
+        };
+        self.stopping_dependants.await_dependants(record, draft, &mut waits);
+        match &waits.stop_blocker {
+            Some(dependant) => self.waiting_dependants.add(&dependant.service, record.service.id),
+            None => sleep::await_proxies(record, draft, &mut waits),
+        }
+        waits
     }
 
     fn omitted_slots_are_clean(&self, view: &ServiceInput<'_>, draft: &PlanDraft<'_>) -> bool {

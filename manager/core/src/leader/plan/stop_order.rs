@@ -20,7 +20,7 @@ const EXIT_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The polling interval for changes that trigger no wakeup: lost nodes, timeouts and new deployments.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The stopped and removed services, indexed by the names of the services that they depend on.
+/// The stopped, asleep and removed services, indexed by the names of the services that they depend on.
 #[derive(Debug, Default)]
 pub(super) struct StoppingDependants {
     by_dependency: BTreeMap<String, BTreeSet<ServiceId>>,
@@ -29,18 +29,22 @@ pub(super) struct StoppingDependants {
 
 impl StoppingDependants {
     /// Updates the entry of a service. Must be called whenever a service is created, changed, removed or forgotten.
-    pub fn refresh(&mut self, id: ServiceId, store: &Store) {
+    /// `needed` names the services that it needs without declaring so.
+    pub fn refresh(&mut self, id: ServiceId, needed: Vec<String>, store: &Store) {
         for name in self.dependencies.remove(&id).unwrap_or_default() {
             if self.by_dependency.get_mut(&name).is_some_and(|all| all.remove(&id) && all.is_empty()) {
                 self.by_dependency.remove(&name);
             }
         }
-        let Some(record) = store.service_record(id).filter(|it| it.removed || it.service.spec.stopped) else {
+        let Some(record) =
+            store.service_record(id).filter(|it| it.removed || it.service.is_stopped_or_asleep())
+        else {
             return;
         };
         let spec = &record.service.spec;
+        let declared = spec.depends_on.keys().cloned().chain(spec.primary_service().map(str::to_owned));
         let names: Vec<_> =
-            spec.depends_on.keys().cloned().chain(spec.primary_service().map(str::to_owned)).collect();
+            declared.chain(needed.into_iter().filter(|_| record.service.is_asleep())).collect();
         for name in &names {
             self.by_dependency.entry(name.clone()).or_default().insert(id);
         }
@@ -73,7 +77,7 @@ impl StoppingDependants {
     ) {
         let (observed, store, now) = (&*draft.observed, draft.store, draft.now);
         let service = &*record.service;
-        if !stops_in_order(record, store) || now.since(service.updated_at) >= MAX_DEPENDANT_WAIT {
+        if !stops_in_order(record, store) || now.since(service.desired_since()) >= MAX_DEPENDANT_WAIT {
             return;
         }
         let may_run = |other: &&Service| {
@@ -106,7 +110,7 @@ fn may_still_run(observed: &ObservedState, task: &Task, service: &Service, now: 
 /// may be waiting for its volumes and ports.
 fn stops_in_order(record: &ServiceRecord, store: &Store) -> bool {
     if !record.removed {
-        return record.service.spec.stopped;
+        return record.service.is_stopped_or_asleep();
     }
     let stack = stack_of(&record.service.spec.labels).and_then(|name| store.stack(name));
     stack.is_some_and(|stack| stack.status.state == StackState::Removing)

@@ -40,7 +40,7 @@ impl Store {
             let Some(task) = self.tables.tasks.get_mut(&id) else { continue };
             rewind_task(Arc::make_mut(task), last);
         }
-        let late = |service: &Service| service.updated_at.max(service.created_at) > now;
+        let late = |service: &Service| service.desired_since().max(service.created_at) > now;
         let services = self.tables.services.values().filter(|record| late(&record.service));
         for id in services.map(|record| record.service.id).collect::<Vec<ServiceId>>() {
             let Some(record) = self.tables.services.get_mut(&id) else { continue };
@@ -85,6 +85,9 @@ fn rewind_task(task: &mut Task, latest: Timestamp) {
 fn rewind_service(service: &mut Service, now: Timestamp) {
     service.created_at = service.created_at.min(now);
     service.updated_at = service.updated_at.min(now);
+    if let Some(state) = &mut service.sleep_state {
+        state.since = state.since.min(now);
+    }
     if let Some(UpdateStatus { started_at, completed_at, .. }) = &mut service.update {
         *started_at = (*started_at).min(now);
         *completed_at = completed_at.map(|at| at.min(now));

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use swarm_model::{PortSpec, Service, ServiceId, UpdateStatus};
+use swarm_model::{PortSpec, Service, ServiceId, SleepState, UpdateStatus};
 
 use super::live_settings::amend_revisions;
 use super::tasks::combine_changes;
@@ -74,6 +74,9 @@ impl Store {
         }
         changed.version = stamp.index;
         changed.updated_at = stamp.at;
+        if changed.is_asleep() {
+            changed.sleep_state = Some(SleepState { is_asleep: false, since: stamp.at });
+        }
         let overwrites_revision = update.revision == before.revision && self.state_format() >= 14;
         changed.replaced_spec = overwrites_revision.then(|| before.spec.clone());
         changed.spec = update.spec.clone();
@@ -134,6 +137,19 @@ impl Store {
         let before = service.clone();
         Arc::make_mut(service).update = Some(update);
         Ok(StoreChange::Service { service: id, before: Some(before) })
+    }
+
+    /// Reports a wake of an awake service too, because it restarts the idle period.
+    pub(super) fn set_asleep(&mut self, stamp: EntryStamp, id: ServiceId, is_asleep: bool) -> StoreChange {
+        let Some(service) = self.service(id).filter(|it| !it.spec.stopped) else {
+            return StoreChange::Nothing;
+        };
+        if service.is_asleep() != is_asleep
+            && let Some(record) = self.tables.services.get_mut(&id)
+        {
+            Arc::make_mut(&mut record.service).sleep_state = Some(SleepState { is_asleep, since: stamp.at });
+        }
+        StoreChange::Sleep(id)
     }
 
     pub(super) fn remove_service(&mut self, stamp: EntryStamp, id: ServiceId) -> Result {

@@ -191,6 +191,7 @@ fn services(method: &str, own: &Objects, target: &Objects) -> Vec<Case> {
         "List" => vec![case!(Filtered, ListServicesRequest)],
         "Get" | "ListRevisions" => by_name(&|it| case!(Rejected, GetServiceRequest, service: it)),
         "Promote" => by_name(&|it| case!(Rejected, PromoteServiceRequest, service: it)),
+        "Wake" => by_name(&|it| case!(Rejected, GetServiceRequest, service: it)),
         "Relocate" => by_name(&|it| case!(Rejected, RelocateServiceRequest, service_id: it)),
         "Rollback" => {
             by_name(&|it| case!(Rejected, RollbackServiceRequest, service_id: it, version: target.version))
@@ -363,7 +364,7 @@ fn task_streams(method: &str, own: &Objects, target: &Objects) -> Vec<Case> {
             What::CopyOut(v1::CopyFromTask { path: path(), name: "data".to_owned(), ..Default::default() }),
         ),
         ("Copy", RejectedUnchecked, What::CopyIn(v1::CopyToTask { path: path(), ..Default::default() })),
-        ("Copy", Rejected, What::ExportVolume(v1::ExportVolume { name: name(), node: node() })),
+        ("Copy", Rejected, What::ExportVolume(v1::ExportVolume { name: name(), node: node(), group: None })),
         (
             "Copy",
             RejectedUnchecked,
