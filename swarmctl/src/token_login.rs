@@ -2,6 +2,7 @@
 //! short-lived certificate, which stays in memory. No file is read or written.
 
 use std::sync::{Arc, Once};
+use std::time::Duration;
 
 use swarm_model::MANAGER_PORT;
 use swarm_pki::{
@@ -18,6 +19,8 @@ pub const TOKEN_ENV_VAR: &str = "SWARMCTL_TOKEN";
 /// The variables that are hidden from Compose files and from the programs that read them.
 pub const SECRET_ENV_VARS: &[&str] = &[TOKEN_ENV_VAR, ID_TOKEN_ENV_VAR, GITHUB_TOKEN_ENV_VAR];
 const NEW_TOKEN_HINT: &str = "an admin can create a reusable token: swarmctl token create NAME";
+/// The wait before an OIDC login is repeated. By then, the leader may fetch the issuer's keys again.
+const OIDC_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The source of the proof that a manager exchanges for a certificate.
 #[derive(Debug, Clone)]
@@ -108,6 +111,18 @@ impl TokenSource {
     }
 }
 
+/// Repeats an OIDC login once if the issuer failed or has a new key. A rejected ID token is not sent again.
+async fn retry_oidc_login<T, F: Future<Output = Result<T>>>(login: impl Fn() -> F) -> Result<T> {
+    match login().await {
+        Err(failure) if failure.code == FailureCode::Failed => {
+            eprintln!("warning: repeating the login in {OIDC_RETRY_DELAY:?}: {}", failure.to_one_line());
+        }
+        result => return result,
+    }
+    tokio::time::sleep(OIDC_RETRY_DELAY).await;
+    login().await
+}
+
 /// Whether a `--host` value lists manager addresses, and not a socket or an SSH host.
 pub fn is_address_list(host: &str) -> bool {
     host.starts_with("tcp://") || !(host.contains("://") || host.starts_with('/'))
@@ -142,7 +157,11 @@ impl TokenLogin {
 
     /// Exchanges the token. The dialler repeats the exchange whenever it reconnects.
     pub async fn dialler(&self) -> Result<OperatorDialler> {
-        let (registration, responding) = self.source.exchange(&self.managers).await?;
+        let exchange = || self.source.exchange(&self.managers);
+        let (registration, responding) = match self.source {
+            TokenSource::Secret(_) => exchange().await?,
+            TokenSource::Oidc(_) => retry_oidc_login(exchange).await?,
+        };
         let port = port_of(&responding).unwrap_or(MANAGER_PORT);
         let dialler = OperatorDialler::new(&registration.credentials, vec![responding]).map_err(|error| {
             Failure::failed("cannot use the token's certificate").cause(error.to_string())
@@ -170,6 +189,19 @@ impl TokenLogin {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_oidc_login_is_repeated_once_unless_it_was_rejected() {
+        for (code, expected_attempts) in [(FailureCode::Failed, 2), (FailureCode::NotAllowed, 1)] {
+            let attempts = std::cell::Cell::new(0);
+            let login = || {
+                attempts.set(attempts.get() + 1);
+                std::future::ready(Err::<(), _>(Failure::new(code, "no certificate")))
+            };
+            assert_eq!(retry_oidc_login(login).await.unwrap_err().code, code);
+            assert_eq!(attempts.get(), expected_attempts);
+        }
+    }
 
     #[test]
     fn a_token_needs_manager_addresses_and_no_other_identity() {
