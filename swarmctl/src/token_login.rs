@@ -125,7 +125,8 @@ async fn retry_oidc_login<T, F: Future<Output = Result<T>>>(login: impl Fn() -> 
 
 /// Whether a `--host` value lists manager addresses, and not a socket or an SSH host.
 pub fn is_address_list(host: &str) -> bool {
-    host.starts_with("tcp://") || !(host.contains("://") || host.starts_with('/'))
+    let mut addresses = host.split(',').map(str::trim);
+    addresses.all(|it| it.starts_with("tcp://") || !(it.contains("://") || it.starts_with('/')))
 }
 
 impl TokenLogin {
