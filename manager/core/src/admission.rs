@@ -30,6 +30,7 @@ pub(crate) mod rollback;
 mod route_access;
 mod route_auth;
 mod routes;
+mod scope;
 pub(crate) mod service;
 mod sidecars;
 mod split_volumes;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use swarm_manager_core::api::{
-    ApiError, CreateService, GetService, ServiceView, UpdateService, check_client_format,
+    AnyCommand, ApiError, CreateService, GetService, ServiceView, UpdateService, check_client_format,
 };
 use swarm_model::{Id, ImageRef, MountKind, Principal, PullSource, Scope, Service, ServiceSpec, UpdateOrder};
 
@@ -18,6 +18,7 @@ impl Operations {
         (spec, query_registry): (ServiceSpec, QueryRegistry),
         request_id: Option<Id>,
     ) -> Result<(ServiceView, Vec<String>), OperationError> {
+        self.check_scope(&by, || CreateService { spec: Arc::new(spec.clone()), request_id }.into()).await?;
         let _no_prune = self.images.guard_deployment(std::slice::from_ref(&spec)).await;
         let requested = spec.task.container.image.clone();
         let images = self.images_for(&by, &spec);
@@ -42,6 +43,11 @@ impl Operations {
         client_format: u32,
         all_at_once: bool,
     ) -> Result<(ServiceView, Vec<String>), OperationError> {
+        let update = || {
+            UpdateService { service: service.clone(), version, spec: Arc::new(spec.clone()), all_at_once }
+                .into()
+        };
+        self.check_scope(&by, update).await?;
         let _no_prune = self.images.guard_deployment(std::slice::from_ref(&spec)).await;
         let before = self.query(&by, GetService(service.clone())).await?;
         let current = before.service.spec.clone();
@@ -69,6 +75,18 @@ impl Operations {
                 .filter(|text| !text.is_empty() && *text != before.colocation_reason),
         );
         Ok((service, warnings))
+    }
+
+    /// Rejects a command outside the caller's scope before any image is resolved or reserved for it.
+    pub(super) async fn check_scope(
+        &self,
+        by: &Principal,
+        command: impl FnOnce() -> AnyCommand,
+    ) -> Result<(), OperationError> {
+        match by.scope() {
+            Some(_) => self.command(by.clone(), command().into_scope_check()).await,
+            None => Ok(()),
+        }
     }
 
     fn images_for(&self, by: &Principal, spec: &ServiceSpec) -> Images {

@@ -30,6 +30,7 @@ impl Operations {
         lookup_modes: Vec<QueryRegistry>,
         refresh: QueryRegistry,
     ) -> Result<(DeploymentView, Vec<(String, ImageRef)>), OperationError> {
+        self.check_scope(&by, || deploy.clone().into()).await?;
         let deployed: &[ServiceSpec] = if deploy.dry_run { &[] } else { &deploy.spec.services };
         let _no_prune = self.images.guard_deployment(deployed).await;
         let current = match self.query(&by, GetStack(deploy.spec.name.clone())).await {

@@ -63,6 +63,11 @@ impl Operations {
             let text = "access to volume data requires the deployer or admin role";
             return Err(ApiError::Denied(text.to_owned()).into());
         }
+        if let Some(access) = access {
+            // The node is chosen below, and does not matter to the scope.
+            let node = NodeId::from_u128(0);
+            self.check_scope(&by, || AccessVolume { volume: volume.clone(), node, access }.into()).await?;
+        }
         if let Some(backups) = backups {
             self.check_backups(&by, backups).await?;
         }

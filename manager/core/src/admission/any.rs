@@ -2,6 +2,7 @@
 
 use derive_more::From;
 
+use super::scope::{CheckScope, ScopeCheck, commands};
 use super::{Admission, AdmissionDecision, Command};
 use super::{
     autoscale::WakeService, backup::*, canary::*, certificates::*, cluster::*, file::*, image::*,
@@ -10,9 +11,10 @@ use super::{
 };
 use crate::views::ApiError;
 
-/// Defines [`AnyCommand`] with one variant per command type. `CreateCluster` is boxed because it is large.
+/// Defines [`AnyCommand`] with one variant per command type. `CreateCluster` is boxed because it is large. Each command
+/// names its rule for scoped callers, from [`commands`].
 macro_rules! any_command {
-    ($($command:ident,)*) => {
+    ($($command:ident => $scope_rule:ident,)*) => {
         #[derive(Debug, Clone, From)]
         pub enum AnyCommand {
             CreateCluster(Box<CreateCluster>),
@@ -20,7 +22,14 @@ macro_rules! any_command {
         }
 
         impl AnyCommand {
-            pub(crate) fn admit(self, admission: &mut Admission<'_>) -> Result<AdmissionDecision, ApiError> {
+            pub(super) fn apply_scope_rule(&mut self, check: &ScopeCheck<'_, '_>) -> Result<(), ApiError> {
+                match self {
+                    Self::CreateCluster(command) => commands::deny(check, command),
+                    $(Self::$command(command) => commands::$scope_rule(check, command),)*
+                }
+            }
+
+            fn admit_within_scope(self, admission: &mut Admission<'_>) -> Result<AdmissionDecision, ApiError> {
                 match self {
                     Self::CreateCluster(command) => command.admit(admission),
                     $(Self::$command(command) => command.admit(admission),)*
@@ -30,67 +39,84 @@ macro_rules! any_command {
     };
 }
 
+impl AnyCommand {
+    /// Returns a command that runs only this command's scope rule, and changes nothing.
+    pub fn into_scope_check(self) -> impl Command<Response = ()> {
+        CheckScope(Box::new(self))
+    }
+
+    pub(crate) fn admit(mut self, admission: &mut Admission<'_>) -> Result<AdmissionDecision, ApiError> {
+        let verdict = admission.check_scope(|check| self.apply_scope_rule(check));
+        let result = verdict.and_then(|()| self.admit_within_scope(admission));
+        match admission.scope_check() {
+            Some(check) => check.finish(result),
+            None => result,
+        }
+    }
+}
+
 any_command! {
-    RotateJoinSecret,
-    RotateRoot,
-    SetCertificateLife,
-    SetNodeLoss,
-    SetBindPaths,
-    SetHealthPort,
-    SetDockerSettings,
-    SetProxy,
-    SetPrivileges,
-    SetAlertWebhook,
-    RecordAlertDelivery,
-    SetAcme,
-    RenewCertificate,
-    RecordCertificate,
-    RenewTunnelKeys,
-    SetEncryption,
-    SetAutolock,
-    AdmitNode,
-    UpdateNode,
-    RemoveNode,
-    RegisterManager,
-    SetManagerAddress,
-    CreateService,
-    UpdateService,
-    RollbackService,
-    PromoteService,
-    WakeService,
-    RelocateService,
-    RemoveService,
-    RecordTaskAccess,
-    InviteOperator,
-    RegisterOperator,
-    RenewOperator,
-    RemoveOperator,
-    SetOperatorScope,
-    CreateToken,
-    UseToken,
-    PutImage,
-    CheckImageName,
-    RecordFailedBuild,
-    RemoveImage,
-    CreateFile,
-    UpdateFile,
-    RemoveFile,
-    CreateVolume,
-    AccessVolume,
-    MoveVolume,
-    FinishRestore,
-    UpdateVolume,
-    SetVolumeHostPath,
-    RemoveVolume,
-    RemoveCopy,
-    SetBackups,
-    CheckBackupAccess,
-    RecordBackup,
-    SetClusterBackups,
-    RecordClusterBackup,
-    CreateNetwork,
-    RemoveNetwork,
-    DeployStack,
-    RollbackStack,
-    RemoveStack,
+    RotateJoinSecret => deny,
+    RotateRoot => deny,
+    SetCertificateLife => deny,
+    SetNodeLoss => deny,
+    SetBindPaths => deny,
+    SetHealthPort => deny,
+    SetDockerSettings => deny,
+    SetProxy => deny,
+    SetPrivileges => deny,
+    SetAlertWebhook => deny,
+    RecordAlertDelivery => deny,
+    SetAcme => deny,
+    RenewCertificate => renew_certificate,
+    RecordCertificate => deny,
+    RenewTunnelKeys => deny,
+    SetEncryption => deny,
+    SetAutolock => deny,
+    AdmitNode => deny,
+    UpdateNode => deny,
+    RemoveNode => deny,
+    RegisterManager => deny,
+    SetManagerAddress => deny,
+    CreateService => create_service,
+    UpdateService => update_service,
+    RollbackService => rollback_service,
+    PromoteService => promote_service,
+    WakeService => wake_service,
+    RelocateService => relocate_service,
+    RemoveService => remove_service,
+    RecordTaskAccess => access_task,
+    InviteOperator => deny,
+    RegisterOperator => deny,
+    RenewOperator => checked_by_command,
+    RemoveOperator => deny,
+    SetOperatorScope => deny,
+    CreateToken => deny,
+    UseToken => deny,
+    PutImage => checked_by_command,
+    CheckImageName => checked_by_command,
+    RecordFailedBuild => checked_by_command,
+    RemoveImage => checked_by_command,
+    CreateFile => create_file,
+    UpdateFile => update_file,
+    RemoveFile => remove_file,
+    CreateVolume => create_volume,
+    AccessVolume => access_volume,
+    MoveVolume => move_volume,
+    FinishRestore => checked_by_command,
+    UpdateVolume => update_volume,
+    SetVolumeHostPath => deny,
+    RemoveVolume => remove_volume,
+    RemoveCopy => remove_copy,
+    SetBackups => checked_by_command,
+    CheckBackupAccess => checked_by_command,
+    RecordBackup => checked_by_command,
+    SetClusterBackups => deny,
+    RecordClusterBackup => deny,
+    CreateNetwork => create_network,
+    RemoveNetwork => remove_network,
+    DeployStack => deploy_stack,
+    RollbackStack => rollback_stack,
+    RemoveStack => remove_stack,
+    CheckScope => check_scope,
 }

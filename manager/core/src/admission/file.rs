@@ -241,6 +241,7 @@ impl Admission<'_> {
         is_template: bool,
         labels: &BTreeMap<String, String>,
     ) -> Result<(), ApiError> {
+        self.check_scope(|check| check.check_file_users(file))?;
         self.check_file(file.kind, content, labels)?;
         self.check_no_pending_write(file)?;
         if is_template {

@@ -49,6 +49,7 @@ impl Admission<'_> {
 
     /// Checks that the caller may change the inputs of the service's tasks: their image, secrets, configs or network.
     pub(super) fn check_input_access(&self, service: &Service) -> Result<(), ApiError> {
+        self.check_scope(|check| check.check_control(service))?;
         let beneficiary = format!(
             "anyone who controls the image, secrets, configs or network of service {}",
             service.spec.name
@@ -85,7 +86,7 @@ impl Admission<'_> {
 
 /// Whether `new` runs the same containers as `current`, with the same inputs. The patterns are exhaustive, so that a new
 /// field does not compile until it is classified. Kept fields are compared whole.
-fn keeps_containers(current: &ServiceSpec, new: &ServiceSpec) -> bool {
+pub(super) fn keeps_containers(current: &ServiceSpec, new: &ServiceSpec) -> bool {
     let ServiceSpec {
         task,
         // Labels matter, because templates can copy them into the container's environment and mounts.

@@ -100,7 +100,7 @@ impl RollbackService {
 
 /// Returns the requested revision, or else the revision that the last update started from, which is known to have
 /// worked. After a rollback there is no default: the abandoned revision is restored only if it is named.
-fn rollback_target(service: &Service, requested: Option<u64>) -> Result<u64, ApiError> {
+pub(super) fn rollback_target(service: &Service, requested: Option<u64>) -> Result<u64, ApiError> {
     let before = match (requested, &service.update) {
         (Some(_), _) => requested,
         (None, None) => service.revisions.range(..service.revision).next_back().map(|(before, _)| *before),

@@ -230,7 +230,7 @@ impl DeploymentBuilder<'_, '_> {
     fn report_remaining_objects(&mut self) {
         let Some(stack) = self.store.stack(&self.stack) else { return };
         let is_ours = |labels| stack_of(labels) == Some(stack.name.as_str());
-        let describe = |service: &Arc<Service>| format!("service {}", service.spec.name);
+        let describe = |service: &Arc<Service>| self.admission.describe_service(service);
         let networks = self.store.networks().filter(|network| is_ours(&network.spec.labels)).map(|network| {
             let name = &network.spec.name;
             (ResourceKind::Network, name, self.store.services_on_network(name).next().map(describe))

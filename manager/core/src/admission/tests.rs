@@ -17,35 +17,47 @@ use crate::observed::raft_membership::RaftStatus;
 use crate::store::tests::{cluster, ingress_port, node, spec};
 use crate::store::{NewTask, Payload};
 
-struct Fixture {
+pub(super) struct Fixture {
     program_port: u16,
-    store: Store,
+    pub store: Store,
     claims: PendingClaims,
+    pub caller: Principal,
+    pub volume_reports: ObservedVolumes,
     ids: u128,
 }
 
 impl Fixture {
-    fn new() -> Self {
-        let mut fixture =
-            Self { program_port: 22, store: Store::default(), claims: PendingClaims::default(), ids: 0 };
+    pub fn new() -> Self {
+        let mut fixture = Self {
+            program_port: 22,
+            store: Store::default(),
+            claims: PendingClaims::default(),
+            caller: Principal::Manager,
+            volume_reports: ObservedVolumes::default(),
+            ids: 0,
+        };
         fixture.apply(vec![Action::CreateCluster(Box::new(cluster()))]);
         fixture
     }
 
-    fn apply(&mut self, actions: Vec<Action>) {
+    pub fn apply(&mut self, actions: Vec<Action>) {
         let index = self.store.applied_index() + 1;
         let applied =
             self.store.apply(index, Payload { at: Timestamp::from_micros(index), by: None, actions });
         assert_eq!(applied.errors, []);
     }
 
-    fn admit(&mut self, command: impl Command) -> Result<AdmissionDecision, ApiError> {
+    pub fn admit(&mut self, command: impl Command) -> Result<AdmissionDecision, ApiError> {
+        self.admit_any(command.into())
+    }
+
+    pub fn admit_any(&mut self, command: AnyCommand) -> Result<AdmissionDecision, ApiError> {
         let ids = &mut self.ids;
         command.admit(&mut Admission {
             store: &self.store,
             committed_store: &self.store,
             now: Timestamp::from_micros(5),
-            caller: &Principal::Manager,
+            caller: &self.caller,
             node_state: &|_| NodeState::Ready,
             is_outdated: &|_| false,
             programs_on_port: &|port| {
@@ -53,7 +65,7 @@ impl Fixture {
                 Vec::from_iter(is_used.then(|| (node(1).id, "sshd on node a".to_owned())))
             },
             has_started: &|_| true,
-            volume_reports: &ObservedVolumes::default(),
+            volume_reports: &self.volume_reports,
             raft_status: &RaftStatus::default(),
             claims: &self.claims,
             is_stack_part: false,

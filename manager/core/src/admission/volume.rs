@@ -498,9 +498,9 @@ impl Admission<'_> {
         };
         match self.store.services_mounting(&volume.name).find(differs) {
             Some(other) => reject(format!(
-                "service {} also mounts volume {}; --on-node-loss warm must be set on both services \
-                 or on neither",
-                other.spec.name, volume.name
+                "{} also mounts volume {}; --on-node-loss warm must be set on both services or on neither",
+                self.describe_service(other),
+                volume.name
             )),
             None => Ok(()),
         }

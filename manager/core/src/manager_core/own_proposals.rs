@@ -110,12 +110,30 @@ impl ManagerCore {
                     // since.
                     let by = stack.current_revision().and_then(|revision| revision.by.clone());
                     // A revision has no operator only if the manager itself deployed it.
-                    let by = by.map_or(Principal::Manager, Principal::Operator);
+                    let by = by.map_or(Principal::Manager, |actor| self.deployer(actor, &stack.name));
                     let decision =
                         self.with_admission(&by, |admission| admission.roll_back_stack(&stack, reason));
                     self.propose_internal(decision);
                 }
             }
+        }
+    }
+
+    /// Returns the deployer of a stack with their current scope. The scope of a removed account is unknown, so it is
+    /// limited to that stack.
+    fn deployer(&self, actor: swarm_model::Actor, stack: &str) -> Principal {
+        let operators = self.store.operators();
+        let scope = match operators.by_name(&actor.name) {
+            Some(account) => account.scope.clone(),
+            None => {
+                let was_removed = operators.removed().any(|(_, removed)| removed.name == actor.name);
+                let (stacks, hosts) = (vec![stack.to_owned()], vec!["*".to_owned()]);
+                was_removed.then(|| swarm_model::Scope { stacks, hosts, images: Vec::new() })
+            }
+        };
+        match scope.filter(|_| actor.role < swarm_model::OperatorRole::Admin) {
+            Some(scope) => Principal::Scoped(actor, scope.into()),
+            None => Principal::Operator(actor),
         }
     }
 

@@ -3,6 +3,8 @@
 //! A single volume has one owner, and tasks may mount it only on that node. Volumes that a service mounts together must
 //! be on the same node, so a volume without an owner goes to the node of any volume that it is linked to.
 
+mod ownership;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

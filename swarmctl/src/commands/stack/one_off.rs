@@ -43,8 +43,10 @@ pub async fn run(client: &Client, project: ProjectArgs, args: &ComposeRunArgs) -
     let wait = WaitArgs { detach: false, quiet: true, timeout: args.timeout };
     let template = deploy::deploy_prerequisites(client, &stack_args, name, !args.no_deps, &wait).await?;
     let template_task = template.task.unwrap_or_default();
+    // A scoped deployer can create only names that start with `STACK_`.
+    let prefix = template.name.strip_suffix(name.as_str()).unwrap_or_default();
     let spec = v1::ServiceSpec {
-        name: service::generated_name(&format!("{}-run", template.name.replace('_', "-"))),
+        name: format!("{prefix}{}", service::generated_name(&format!("{}-run", name.replace('_', "-")))),
         mode: Some(v1::ServiceMode {
             mode: Some(v1::service_mode::Mode::Replicated(v1::service_mode::Replicated { replicas: 1 })),
         }),

@@ -97,6 +97,7 @@ impl DeploymentBuilder<'_, '_> {
         old: &StackRevision,
         trigger: Trigger,
     ) -> Result<StackRevision, ApiError> {
+        self.admission.check_scope(|check| check.check_revision(&self.stack, old))?;
         self.is_rollback = true;
         let mut services: Vec<ServiceSpec> =
             old.services.values().map(|spec| restored_spec(spec, old, &self.store)).collect();

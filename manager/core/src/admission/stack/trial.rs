@@ -14,8 +14,8 @@ use std::mem::discriminant;
 use std::sync::Arc;
 
 use swarm_model::{
-    FileKey, NetworkSpec, PortSpec, Service, ServiceSpec, Stack, StackRevision, StackState, StackStatus,
-    UpdateState, VolumeSpec,
+    FileKey, NetworkSpec, PortSpec, Scope, Service, ServiceSpec, Stack, StackRevision, StackState,
+    StackStatus, UpdateState, VolumeSpec,
 };
 
 use super::service_diff;
@@ -38,7 +38,7 @@ const MAX_ORDERING_PASSES: u32 = 4;
 
 pub(super) struct DeploymentBuilder<'a, 'b> {
     pub stack: String,
-    admission: &'a mut Admission<'b>,
+    pub admission: &'a mut Admission<'b>,
     /// A copy of the store, with the deployment's actions so far applied to it.
     pub store: Store,
     actions: Vec<Action>,
@@ -123,6 +123,7 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
                 && let Some(service) = self.admission.store.service(*service)
                 && self.store.service_by_name(&service.spec.name).is_none()
             {
+                self.admission.check_scope(|check| check.check_no_foreign_sidecar(&service.spec.name))?;
                 check_has_no_sidecars(&self.store, &service.spec.name, "remove")?;
             }
         }
@@ -196,7 +197,7 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
 
     /// Admits a command as a part of the deployment. Returns whether the command changes anything.
     pub fn admit(&mut self, command: impl Command) -> Result<bool, ApiError> {
-        match self.with_admission(|admission| command.admit(admission))? {
+        match self.with_admission(|admission| command.into().admit(admission))? {
             AdmissionDecision::AlreadyDone(_) => Ok(false),
             AdmissionDecision::Propose(AdmittedCommand { actions, claims, subject }) => {
                 for action in actions {
@@ -349,9 +350,9 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
             let VolumeSpec { name, labels, scope, warm_copies, host_path: _ } = spec.clone();
             let existing = self.store.volume(&name).filter(|existing| !existing.removed).cloned();
             if let Some(existing) = existing {
-                if stack_of(&existing.labels).is_some() {
+                if Scope::owner(&existing.labels).is_some_and(|owner| owner != self.stack) {
                     self.check_owner(ResourceKind::Volume, &name, &existing.labels)?;
-                } else if !self.has_volume(&name) {
+                } else if stack_of(&existing.labels).is_none() && !self.has_volume(&name) {
                     self.warnings.push(format!(
                         "using existing volume {name}, which belongs to no stack and will be kept \
                          when this stack is removed"
@@ -461,6 +462,7 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
             let existing = files.iter().find(|it| (it.kind, &it.name) == (usage.file.kind, &usage.file.name));
             usage.file.version = existing.map_or(0, |existing| self.file_version_for(&spec.name, existing));
         }
+        self.with_admission(|admission| admission.check_scope(|check| check.check_template_inputs(&spec)))?;
         let mut spec = Arc::new(spec);
         self.with_admission(|admission| admission.pin_file_versions(&mut spec))?;
         self.with_admission(|admission| admission.choose_docker_api(&mut spec));

@@ -60,7 +60,14 @@ impl DeploymentBuilder<'_, '_> {
         }
 
         self.claims.hosts.extend(changes.claimed_hosts());
-        self.warnings.extend(ours.iter().flat_map(|service| standby_warnings(before, &self.store, service)));
+        // These warnings name the other services at an address.
+        let may_name_others = |service: &&&Arc<Service>| {
+            let mut others =
+                service.spec.routes.iter().flat_map(|route| self.store.services_at_address(route));
+            !others.any(|other| self.admission.is_foreign(&other.spec.labels))
+        };
+        let nameable = ours.iter().filter(may_name_others);
+        self.warnings.extend(nameable.flat_map(|service| standby_warnings(before, &self.store, service)));
         self.warnings.extend(ours.iter().flat_map(|service| unprotected_path_warnings(&self.store, service)));
         Ok(())
     }
