@@ -15,6 +15,8 @@ use crate::{
 
 /// The values of a change. A `node` is a host name, because the node may be removed later.
 ///
+/// `secrets` names the secrets that the change gives to the tasks of a service which did not have them.
+///
 /// `Message` is a text that the log entry itself holds, e.g. the error of a build.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChangeDetail {
@@ -49,6 +51,7 @@ pub enum ChangeDetail {
     NetworkCreated { subnet: Option<Ipv4Net>, ipv6_subnet: Option<Ipv6Net> },
 
     ServiceCreated { image: String, mode: ServiceMode },
+    ServiceCreatedWithSecrets { image: String, mode: ServiceMode, secrets: Vec<String> },
     Autoscaled { before: u32, after: u32, reason: String },
     ScheduledRun,
     DependencyRestart,
@@ -57,6 +60,7 @@ pub enum ChangeDetail {
     SlotRestored { slot: u32, node: String },
     TaskAccessed { node: String, command: String },
     Deployed(Vec<StackChange>),
+    DeployedWithSecrets { changes: Vec<StackChange>, secrets: Vec<String> },
     StackProgress { state: StackState, message: String },
 
     VolumeAccessed { node: String },
@@ -80,7 +84,7 @@ impl ChangeDetail {
 
     /// Returns a service's image before and after the change. The image before a creation is empty.
     pub fn image_change(&self) -> Option<(String, String)> {
-        if let Self::ServiceCreated { image, .. } = self {
+        if let Self::ServiceCreated { image, .. } | Self::ServiceCreatedWithSecrets { image, .. } = self {
             return Some((String::new(), image.clone()));
         }
         let Self::Options(options) = self else { return None };
@@ -161,6 +165,17 @@ impl fmt::Display for ChangeDetail {
                 write!(f, "image {image}, replicas {replicas}")
             }
             Self::ServiceCreated { image, mode } => write!(f, "image {image}, mode {}", mode.name()),
+            Self::ServiceCreatedWithSecrets { image, mode, secrets } => {
+                Self::ServiceCreated { image: image.clone(), mode: *mode }.fmt(f)?;
+                if f.alternate() { Ok(()) } else { write!(f, "; secrets: {}", secrets.join(", ")) }
+            }
+            // The secrets come first, because a long text is cut off.
+            Self::DeployedWithSecrets { changes, secrets } => {
+                if !f.alternate() {
+                    write!(f, "secrets: {}; ", secrets.join(", "))?;
+                }
+                write_list(f, changes, "; ")
+            }
             Self::Autoscaled { before, after, reason } => {
                 FieldChange::new("replicas", before, after).fmt(f)?;
                 write!(f, ", autoscaled: {reason}")

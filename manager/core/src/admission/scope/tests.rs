@@ -564,3 +564,25 @@ fn everyday_work_succeeds_in_an_own_stack() {
     assert_eq!(store.file_by_name(FileKind::Secret, "shop_api_token").unwrap().labels, owner);
     assert_eq!(store.volume("shop.uploads").unwrap().labels, owner);
 }
+
+#[test]
+fn the_audit_log_names_the_secrets_that_a_change_gives_to_tasks() {
+    let mut world = World::new();
+    let give: Edit = |it| use_file(it, FileKind::Secret, "shop_key");
+    let padded = world.update("bank_web", |it| {
+        it.task.container.env = (0..100).map(|number| format!("PADDING_{number}=1")).collect();
+        give(it);
+    });
+    let cases: [(AnyCommand, &str); 4] = [
+        (service("shop_new", give).into(), "replicas 1; secrets: shop_key"),
+        (padded.into(), "secret.shop_key none -> version 1, env."),
+        (stack("shop", give).into(), "secrets: shop_key; shop_web: "),
+        (stack("shop_us", give).into(), "secrets: shop_key; + network shop_us_net"),
+    ];
+    for (command, expected) in cases {
+        world.as_admin(command);
+        let event = world.0.store.audit().latest_changes().next().unwrap();
+        let swarm_model::EventPayload::Change(record) = &event.payload else { panic!("{event:?}") };
+        assert!(record.description().contains(expected), "{}", record.description());
+    }
+}

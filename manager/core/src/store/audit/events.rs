@@ -1,5 +1,7 @@
 //! Derives the audit event of an action. This runs before the action is applied, while the old state is still available.
 
+mod secrets;
+
 use swarm_model::{
     Actor, ChangeDetail, EventPayload, NodeId, NodeRecord, Outcome, TaskId, TaskRecord, TaskStep, shorten,
 };
@@ -39,6 +41,7 @@ fn change_event(store: &Store, by: Option<&Actor>, action: &Action) -> Option<Ev
     if store.state_format() < ChangeDetail::FORMAT {
         record.difference = format_13::legacy_change_text(store, action, record.detail.take().as_ref());
     }
+    record.detail = record.detail.take().map(|detail| secrets::name_secrets(store, action, detail));
     record.detail.iter_mut().for_each(size_limit::limit_detail);
     Some(EventPayload::Change(Box::new(record)))
 }
