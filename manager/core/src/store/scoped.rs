@@ -47,7 +47,7 @@ impl Store {
             node.downtime.iter_mut().for_each(|it| it.running.retain(|task| tables.tasks.contains_key(task)));
             tables.nodes.put(Arc::new(node));
         }
-        for volume in self.volumes().filter(|volume| scope.owns(&volume.labels)) {
+        for volume in self.volumes().filter(|volume| self.owns_volume(scope, &volume.name)) {
             tables.volumes.put(without_foreign_unmounts(volume, scope));
         }
         self.images_readable_by(scope).for_each(|image| tables.images.put(image));
