@@ -169,6 +169,8 @@ async fn run_pre_backup_command(
     let Some(container) = node.executor.container(task) else {
         return failed("cannot run: the task is still starting or has exited".to_owned());
     };
+    let summary = node.queries.task_summary(task).await;
+    let _awake = summary.and_then(|it| node.managers.keep_awake(&it.assignment));
     let before = BackupCommand::try_from(before).map_err(io::Error::other)?;
     let arguments = command_arguments(&before.command, None);
     let never = CancellationToken::new();

@@ -16,7 +16,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tonic::Streaming;
 
-use super::exec::{TaskSender, new_request_stream, send_to_task};
+use super::exec::{TaskSender, await_replica, new_request_stream, send_to_task};
+use super::service;
 use crate::cli::PortForwardArgs;
 use crate::client::Client;
 use crate::failure::{Failure, Result};
@@ -69,8 +70,22 @@ async fn accept(listener: &TcpListener, port: u16) -> (TcpStream, SocketAddr, u1
     }
 }
 
-/// Opens a stream to `port` of a task that the manager chooses. Port 0 only checks that this is possible.
+/// Like [`open_stream`], but wakes a service that is asleep.
 async fn open(client: &Client, task: &str, port: u16) -> Result<(TaskSender, Streaming<v1::FromTask>)> {
+    let opened = open_stream(client, task, port).await;
+    if opened.is_ok() || !service::get(client, task).await.is_ok_and(|it| it.asleep) {
+        return opened;
+    }
+    await_replica(client, task, None).await;
+    open_stream(client, task, port).await
+}
+
+/// Opens a stream to `port` of a task that the manager chooses. Port 0 only checks that this is possible.
+async fn open_stream(
+    client: &Client,
+    task: &str,
+    port: u16,
+) -> Result<(TaskSender, Streaming<v1::FromTask>)> {
     let what = Some(What::Connect(v1::ConnectToPort { port: port.into() }));
     let (outbound, queue) = new_request_stream(v1::BeginTaskStream { task: task.to_owned(), what }).await;
     let mut inbound = client.task_streams().exec(queue).await?.into_inner();

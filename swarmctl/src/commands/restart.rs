@@ -14,11 +14,12 @@ use crate::progress;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Restarts one service after the other, and stops at the first failure. Stopped services start.
+/// Restarts one service after the other, and stops at the first failure. Stopped and asleep services start.
 pub async fn restart(client: &Client, names: &[String], wait: &WaitArgs) -> Result<()> {
     let (mut stopped, mut running) = (Vec::new(), Vec::new());
     for name in names {
-        let is_stopped = service::get(client, name).await?.spec.is_some_and(|spec| spec.stopped);
+        let service = service::get(client, name).await?;
+        let is_stopped = service.asleep || service.spec.is_some_and(|spec| spec.stopped);
         if is_stopped { &mut stopped } else { &mut running }.push(name.clone());
     }
     if !stopped.is_empty() {

@@ -39,7 +39,8 @@ pub async fn up(
     let mut signals = TerminationSignals::install()?;
     let mut services = Vec::new();
     for spec in &stack.services {
-        services.push(service::get(client, &spec.name).await?);
+        let found = service::get(client, &spec.name).await?;
+        services.push(if found.asleep { service::wake(client, &found.id).await? } else { found });
     }
     // Do not wait for scheduled jobs or services without replicas, because they start no container now.
     let started =

@@ -81,11 +81,10 @@ impl Reruns {
         // A service update during a deployment would turn off the deployment's rollback.
         let in_request = !changes.is_empty() || current.state() == v1::stack::State::Deploying;
         let stored = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
-        // A rerun would wake the services that it uses, although nothing has changed.
+        // A rerun would wake the services that it uses, although nothing has changed. Only a server is worth that.
         let is_in_stack = |spec: &v1::ServiceSpec| current.services.contains(&spec.name);
-        if !in_request && stored.iter().any(|it| it.asleep && it.spec.as_ref().is_some_and(is_in_stack)) {
-            return Ok(Self::default());
-        }
+        let only_servers =
+            !in_request && stored.iter().any(|it| it.asleep && it.spec.as_ref().is_some_and(is_in_stack));
         let mut specs = Vec::new();
         for service in stored.iter().filter(|service| service.running_tasks == 0) {
             let Some(old) = service.spec.as_ref().filter(|it| !it.stopped && !Mode::from_spec(it).is_job())
@@ -94,6 +93,8 @@ impl Reruns {
             };
             let Some(spec) = stack.services.iter_mut().find(|it| it.name == old.name) else { continue };
             if service.desired_tasks == 0
+                || service.asleep
+                || only_servers && old.routes.is_empty() && old.ports.is_empty()
                 || RunOutcome::from_tasks(service, &task::list_for_service(client, service).await?)
                     != RunOutcome::Completed
             {

@@ -180,6 +180,31 @@ fn a_request_that_races_with_sleep_keeps_its_task() {
     assert!(world.agents.iter().all(|agent| agent.stop_requests.is_empty()));
 }
 
+#[test]
+fn services_that_use_each_other_keep_their_tasks_for_a_last_request() {
+    let mut db = db();
+    db.task.container.env.push("CALLBACK=http://app:8080".to_owned());
+    let mut world = deployed(4, &[&app(), &db]);
+    let task = world.running(APP).remove(0).task;
+    world.agents[1].busy_backends.extend(task.address);
+    idle(&mut world, UNTIL_ASLEEP);
+    assert!(is_asleep(&mut world, APP) && is_asleep(&mut world, DB));
+    assert_eq!(containers(&world), [APP, DB]);
+}
+
+#[test]
+fn an_asleep_service_without_restarts_has_not_failed() {
+    let (mut app, mut db) = (app(), db());
+    app.task.restart.condition = RestartCondition::None;
+    db.task.restart.max_attempts = 3;
+    let mut world = deployed(13, &[&app, &db]);
+    idle(&mut world, UNTIL_ASLEEP);
+    assert_eq!(containers(&world), [""; 0]);
+    assert!(stacks::deploy(&mut world, &shop(&[&app, &db])).changes.is_empty());
+    request(&mut world, APP);
+    world.wait_running(APP, 1);
+}
+
 /// Requests and leader changes arrive at random times around the end of the idle period, while tasks stop slowly.
 #[test]
 fn no_request_is_lost_and_the_database_runs_once_and_outlives_the_application() {

@@ -101,7 +101,7 @@ impl Planner {
         self.stopping_dependants.await_dependants(record, draft, &mut waits);
         match &waits.stop_blocker {
             Some(dependant) => self.waiting_dependants.add(&dependant.service, record.service.id),
-            None => sleep::await_proxies(record, draft, &mut waits),
+            None => self.sleepers.await_proxies(record, draft, &mut waits),
         }
         waits
     }

@@ -70,6 +70,29 @@ impl Sleepers {
         needed.filter_map(|id| Some(store.service(*id)?.spec.name.clone())).collect()
     }
 
+    /// Keeps the tasks of an asleep service until no proxy can send a request to them or to their asleep users. A
+    /// request that got through meanwhile wakes the services, so it is never cut off. The stop order alone would miss
+    /// services that use each other.
+    pub fn await_proxies(&self, record: &ServiceRecord, draft: &PlanDraft<'_>, waits: &mut DependencyWaits) {
+        let (service, store, now) = (&*record.service, draft.store, draft.now);
+        let is_falling_asleep =
+            |it: &Service| it.is_asleep() && store.tasks_of_service(it.id).any(|task| task.is_live());
+        let may_get_requests = |id: ServiceId| {
+            store.service(id).is_some_and(|it| {
+                is_falling_asleep(it) && draft.dispatcher.may_get_requests(it, draft.observed, store)
+            })
+        };
+        let is_waiting = !record.removed
+            && is_falling_asleep(service)
+            && now.since(service.desired_since().max(draft.observed.elected_at)) < DRAIN_TIMEOUT
+            && self.usage.users_of(service.id).chain([service.id]).any(may_get_requests);
+        if is_waiting {
+            let (service, reason) = ("the proxies".to_owned(), "requests may still be in flight".to_owned());
+            waits.stop_blocker = Some(UnmetDependency { service, reason });
+            waits.recheck_at = Some(now + DRAIN_CHECK_INTERVAL);
+        }
+    }
+
     /// Returns the time up to which all proxies have reported their requests.
     fn observe_proxies(&mut self, draft: &PlanDraft<'_>) -> Timestamp {
         let (observed, now) = (&*draft.observed, draft.now);
@@ -228,22 +251,6 @@ pub(super) fn woken_record(id: ServiceId, draft: &PlanDraft<'_>) -> Option<Servi
     let since = draft.now.max(draft.store.clock() + Duration::from_micros(1));
     Arc::make_mut(&mut service).sleep_state = Some(SleepState { is_asleep: false, since });
     Some(ServiceRecord { service, removed: false })
-}
-
-/// Keeps the tasks of an asleep service until no proxy can send them a request. A request that got through meanwhile
-/// wakes the service, so it is never cut off.
-pub(super) fn await_proxies(record: &ServiceRecord, draft: &PlanDraft<'_>, waits: &mut DependencyWaits) {
-    let (service, now) = (&*record.service, draft.now);
-    let is_waiting = service.is_asleep()
-        && !record.removed
-        && now.since(service.desired_since().max(draft.observed.elected_at)) < DRAIN_TIMEOUT
-        && draft.store.tasks_of_service(service.id).any(|task| task.is_live())
-        && draft.dispatcher.may_get_requests(service, draft.observed, draft.store);
-    if is_waiting {
-        let (service, reason) = ("the proxies".to_owned(), "requests may still be in flight".to_owned());
-        waits.stop_blocker = Some(UnmetDependency { service, reason });
-        waits.recheck_at = Some(now + DRAIN_CHECK_INTERVAL);
-    }
 }
 
 /// Whether the service has nothing left to run, like a completed migration. It neither sleeps nor keeps others awake.

@@ -39,7 +39,7 @@ async fn is_stopped(client: &Client, service: &v1::Service) -> Result<bool> {
     let may_restart = restart == v1::restart_policy::Condition::Any && service.completed_tasks.is_none();
     let has_exited =
         spec.schedule.is_none() && !may_restart && !tasks.is_empty() && tasks.iter().all(task::has_ended);
-    Ok(spec.stopped || has_exited)
+    Ok(spec.stopped || has_exited && !service.asleep)
 }
 
 /// The anonymous volumes that these services mount and no other service does.

@@ -83,6 +83,19 @@ fn a_new_user_outside_the_stack_wakes_what_it_uses_until_it_stops() {
 }
 
 #[test]
+fn a_container_of_run_never_sleeps() {
+    let mut container = specs::service(DB, 1);
+    container.task.restart.condition = RestartCondition::None;
+    let mut world = TestWorld::with_agents(14, 1, 3);
+    world.run_service(&container, 1);
+    let mut user = app();
+    user.task.container.networks.clear();
+    world.run_service(&user, 1);
+    idle(&mut world, UNTIL_ASLEEP);
+    assert_eq!(short_names(&world), "db");
+}
+
+#[test]
 fn a_policy_puts_no_service_of_another_stack_to_sleep() {
     let mut world = deployed(12, &[&db()]);
     world.run_service(&app(), 1);

@@ -62,6 +62,11 @@ impl Usage {
         usage
     }
 
+    /// Returns the services whose requests may reach `id`. One may occur twice.
+    pub fn users_of(&self, id: ServiceId) -> impl Iterator<Item = ServiceId> {
+        self.needs.iter().chain(&self.uses).filter(move |(_, used)| used.contains(&id)).map(|(user, _)| *user)
+    }
+
     /// Records the uses of `service`. `direct` gets those that are certain.
     fn add_user(&mut self, service: &Service, names: &Names<'_>, direct: &mut Edges, store: &Store) {
         let (mut certain, mut doubtful) = (BTreeSet::new(), BTreeSet::new());
@@ -115,11 +120,10 @@ impl Usage {
         let is_whole = policy.whole_stack && stack_of(&owner.spec.labels).is_some();
         let dependencies = reachable(owner.id, direct);
         let is_included = |it: &&&Service| {
-            if is_whole {
-                it.id == owner.id || !is_one_off(&it.spec, store)
-            } else {
-                it.id == owner.id || dependencies.contains(&it.id) && !has_unseen_clients(&it.spec)
-            }
+            // Clients of `run` and `docker run` take a stop for the container's exit, and `--rm` deletes its data.
+            let is_container = it.spec.is_standalone() || is_one_off(&it.spec, store);
+            let is_dependency = dependencies.contains(&it.id) && !has_unseen_clients(&it.spec);
+            it.id == owner.id || !is_container && (is_whole || is_dependency)
         };
         let included: Vec<&Service> =
             members.iter().filter(is_included).filter(|it| !it.spec.mode.is_job()).copied().collect();
