@@ -255,6 +255,7 @@ impl DeploymentBuilder<'_, '_> {
 fn has_failed_permanently(service: &Service, store: &Store) -> bool {
     let policy = &service.spec.task.restart;
     if service.spec.schedule.is_some()
+        || service.is_asleep()
         || policy.condition != RestartCondition::None && policy.max_attempts == 0
     {
         return false;
