@@ -57,6 +57,7 @@ impl Images {
             Ok(Ok(config)) => Ok(config),
             Ok(Err(error)) => Err(ImageError::from_registry(&reference, error)),
             Err(_) => Err(ImageError::Unreachable {
+                scope_hint: "",
                 name: reference.familiar_name(),
                 registry: reference.domain().to_owned(),
                 candidates: Vec::new(),

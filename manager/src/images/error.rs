@@ -18,19 +18,20 @@ pub enum ImageError {
     },
     #[error(
         "image {name} not found in the cluster's image store or in registry {registry}{}: check the \
-         name, or load it with `swarmctl image load -i FILE`", DidYouMean(.candidates)
+         name, or load it with `swarmctl image load -i FILE`{scope_hint}", DidYouMean(.candidates)
     )]
-    NotFound { name: String, registry: String, candidates: Vec<String> },
+    NotFound { name: String, registry: String, candidates: Vec<String>, scope_hint: &'static str },
     #[error(
         "{name} is not in the cluster's image store{}, and the lookup in registry {registry} failed \
          or timed out: load it with `swarmctl image load -i FILE`, retry, or let each node resolve \
-         it (--no-resolve-image for a service, --pull never for a stack){}",
+         it (--no-resolve-image for a service, --pull never for a stack){scope_hint}{}",
         DidYouMean(.candidates), .source.as_deref().map(|source| RegistryHint(source).to_string()).unwrap_or_default()
     )]
     Unreachable {
         name: String,
         registry: String,
         candidates: Vec<String>,
+        scope_hint: &'static str,
         #[source]
         source: Option<Box<RegistryError>>,
     },

@@ -15,6 +15,9 @@ use super::{ImageError, Images, model_platform, parse_reference};
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The length of an ID in `image ls`. A shorter text may be the name of a registry's image.
 const SHORT_ID_DIGITS: usize = 12;
+/// The text does not depend on whether the store has a hidden image with the name.
+const SCOPE_HINT: &str = "; your scope hides the stored images of others, so an admin must load such an image with \
+                          --stack STACK, or add it to your scope with --image";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResolvedImage {
@@ -156,6 +159,7 @@ impl Images {
         {
             return Err(denied);
         }
+        let scope_hint = if self.scope_without_login(reference).is_some() { SCOPE_HINT } else { "" };
         match response {
             Ok(Ok(resolved)) => Ok(ResolvedImage {
                 image: ImageRef {
@@ -166,15 +170,19 @@ impl Images {
                 platforms: distinct_platforms(&resolved.platforms),
             }),
             Ok(Err(RegistryError::NotFound { .. })) => {
-                Err(ImageError::NotFound { name, registry, candidates })
+                Err(ImageError::NotFound { name, registry, candidates, scope_hint })
             }
-            Ok(Err(source)) if source.is_transient() => {
-                Err(ImageError::Unreachable { name, registry, candidates, source: Some(Box::new(source)) })
-            }
+            Ok(Err(source)) if source.is_transient() => Err(ImageError::Unreachable {
+                name,
+                registry,
+                candidates,
+                scope_hint,
+                source: Some(Box::new(source)),
+            }),
             Ok(Err(source)) => {
                 Err(ImageError::RegistryRejected { name, registry, candidates, source: Box::new(source) })
             }
-            Err(_) => Err(ImageError::Unreachable { name, registry, candidates, source: None }),
+            Err(_) => Err(ImageError::Unreachable { name, registry, candidates, scope_hint, source: None }),
         }
     }
 }

@@ -38,7 +38,7 @@ impl Command for SetBackups {
             });
         };
         admission.check_schedulable(current)?;
-        admission.check_schedule_scope(current, &schedule)?;
+        admission.check_scope(|check| check.check_schedule(&volume, &schedule))?;
         let before = current.backups.as_ref();
         let mut schedule = admission.replace_schedule(before, *schedule)?;
         // Setting the same values again only resumes a declared schedule.
@@ -152,7 +152,7 @@ impl Admission<'_> {
         stack: String,
     ) -> Result<BackupSchedule, ApiError> {
         self.check_schedulable(volume)?;
-        self.check_schedule_scope(volume, &wanted)?;
+        self.check_scope(|check| check.check_schedule(&volume.name, &wanted))?;
         let before = volume.backups.as_ref();
         let mut schedule = self.replace_schedule(before, wanted)?;
         if before.is_none_or(|before| before.location != schedule.location) {
@@ -181,20 +181,6 @@ impl Admission<'_> {
             first_backup: before.and_then(|before| before.first_backup),
             ..wanted
         })
-    }
-
-    /// A schedule runs with its author's role but without a scope, so the scope is checked when the schedule is set.
-    fn check_schedule_scope(&self, volume: &Volume, schedule: &BackupSchedule) -> Result<(), ApiError> {
-        let Some(limit) = self.caller.scope() else { return Ok(()) };
-        scope::check_access(self.store, limit, &volume.name, &schedule.location)?;
-        let mut users = self.store.services_mounting(&volume.name);
-        if schedule.pre_command.is_some() && users.any(|service| !limit.owns(&service.spec.labels)) {
-            return Err(ApiError::Denied(format!(
-                "cannot schedule a pre-backup command: a service outside your scope ({limit}) mounts volume {}",
-                volume.name
-            )));
-        }
-        Ok(())
     }
 
     fn check_schedulable(&self, volume: &Volume) -> Result<(), ApiError> {

@@ -11,7 +11,7 @@ use crate::store::Store;
 use crate::views::{ApiError, ResourceKind};
 
 /// Checks access to the backups that `location` has under the name `volume`. The volume need not exist.
-pub(super) fn check_access(
+pub(in crate::admission) fn check_access(
     store: &Store,
     scope: &Scope,
     volume: &str,
@@ -53,8 +53,8 @@ pub(super) fn check_access(
 
 /// Returns `None` if the cluster has no such volume.
 pub(in crate::admission) fn owns_volume(store: &Store, scope: &Scope, name: &str) -> Option<bool> {
-    let of_slot = || store.slot_of_volume(name).map(|(service, _)| &service.spec.labels);
-    store.volume(name).map(|it| &it.labels).or_else(of_slot).map(|labels| scope.owns(labels))
+    let exists = store.volume(name).is_some() || store.slot_of_volume(name).is_some();
+    exists.then(|| store.owns_volume(scope, name))
 }
 
 #[cfg(test)]

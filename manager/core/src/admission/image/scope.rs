@@ -24,7 +24,9 @@ pub(super) fn claim_tag(
         ))
     };
     if let Some(stack) = requested.filter(|stack| !scope.allows_stack(stack)) {
-        return Err(denied(format!("the scope does not include stack {stack}")));
+        return Err(denied(format!(
+            "the scope does not include stack {stack}; ask an admin to add it with --stack"
+        )));
     }
     let (existing, is_granted) = (store.image(name), scope.grants_repository_of(name));
     let current = existing.filter(|it| it.is_owned_by(scope)).and_then(|it| it.stack.as_deref());

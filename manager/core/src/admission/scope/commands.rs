@@ -3,11 +3,12 @@
 
 use std::sync::Arc;
 
-use swarm_model::{FileKind, FileObject, Service, ServiceSpec, StackRevision};
+use swarm_model::{BackupSchedule, FileKind, FileObject, Service, ServiceSpec, StackRevision};
 
 use super::names::add_owner;
 use super::{CheckScope, ScopeCheck, Verdict, not_found};
 use crate::admission::autoscale::WakeService;
+use crate::admission::backup::{RecordBackup, SetBackups};
 use crate::admission::canary::PromoteService;
 use crate::admission::certificates::RenewCertificate;
 use crate::admission::file::{CreateFile, RemoveFile, UpdateFile};
@@ -189,6 +190,15 @@ pub fn access_volume(check: &ScopeCheck<'_, '_>, command: &mut AccessVolume) -> 
     check.check_no_host_path(volume)
 }
 
+/// A new schedule passes [`ScopeCheck::check_schedule`] later, as that of a deployment does.
+pub fn set_backups(check: &ScopeCheck<'_, '_>, command: &mut SetBackups) -> Verdict {
+    check.check_own(ResourceKind::Volume, &command.volume)
+}
+
+pub fn record_backup(check: &ScopeCheck<'_, '_>, command: &mut RecordBackup) -> Verdict {
+    check.check_own(ResourceKind::Volume, &command.volume)
+}
+
 /// Checks the objects that the deployment would create or take over. Each part passes its own rule later.
 pub fn deploy_stack(check: &ScopeCheck<'_, '_>, command: &mut DeployStack) -> Verdict {
     let DeployStack {
@@ -263,6 +273,21 @@ impl<'a> ScopeCheck<'a, '_> {
         let is_shared = services.any(|it| self.is_foreign(it))
             || file.kind == FileKind::Secret && schedules.any(|it| it.location.secret() == Some(&file.name));
         self.check_not_shared(file.kind.into(), &file.name, is_shared)
+    }
+
+    /// A schedule runs without a scope, so it may do only what its author could do with `volume backup` and `exec`.
+    pub(in crate::admission) fn check_schedule(&self, volume: &str, schedule: &BackupSchedule) -> Verdict {
+        crate::admission::backup::scope::check_access(self.store, self.scope, volume, &schedule.location)?;
+        self.check_no_host_path(volume)?;
+        let Some(command) = &schedule.pre_command else { return Ok(()) };
+        let may_run_it = |it: &Service| command.service.as_ref().is_none_or(|name| *name == it.spec.name);
+        for service in self.store.services_mounting(volume) {
+            self.check_not_shared(ResourceKind::Volume, volume, self.is_foreign(service))?;
+            if may_run_it(service) {
+                self.check_control(service)?;
+            }
+        }
+        Ok(())
     }
 
     /// Checks that the volume is an own one, and that no foreign service uses it.

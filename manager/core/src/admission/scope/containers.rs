@@ -92,7 +92,7 @@ impl ScopeCheck<'_, '_> {
             // `check_access` checks the primary service, and the shell checks the image when it resolves the name.
             network_of: _, image: _,
             // `check_spec` checks these, because they affect others but give the container no access.
-            labels: _, chosen_addresses: _,
+            labels: _, chosen_addresses: _, hostname: _,
             // `host_access` finds the values that reach the host.
             privileged: _, devices: _, named_devices: _, device_cgroup_rules: _, host_network: _, host_pid: _,
             host_uts: _, host_ipc: _, seccomp_unconfined: _, cap_add: _, ulimits: _, oom_score_adj: _, hosts: _,
@@ -100,7 +100,7 @@ impl ScopeCheck<'_, '_> {
             // These apply only to a mount of the Docker socket, or to one of `networks`.
             docker_api: _, docker_api_node_scope: _, primary_network: _, links: _,
             // These stay inside the container. Templates can read only the task's own fields and `files`.
-            entrypoint: _, args: _, env: _, workdir: _, user: _, groups: _, hostname: _, domain_name: _, init: _,
+            entrypoint: _, args: _, env: _, workdir: _, user: _, groups: _, domain_name: _, init: _,
             tty: _, open_stdin: _, read_only: _, cap_drop: _, sysctls: _, stop_signal: _, stop_grace_period: _,
             health: _, keep_unhealthy: _, post_start: _, pre_stop: _, private_users: _, new_privileges: _,
             no_new_privileges: _, no_network: _, mac_address: _, dns: _, dns_search: _, dns_options: _,

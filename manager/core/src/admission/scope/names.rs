@@ -171,9 +171,10 @@ impl<'a> ScopeCheck<'a, '_> {
     pub(super) fn check_stack_name(&self, stack: &str) -> Verdict {
         match self.scope.allows_stack(stack) {
             true => Ok(()),
-            false => {
-                Err(self.denied(&format!("stack {:?} is outside your scope", lookup::truncate_query(stack))))
-            }
+            false => Err(self.denied(&format!(
+                "stack {:?} is outside your scope; check the name, or ask an admin to add it with --stack",
+                lookup::truncate_query(stack)
+            ))),
         }
     }
 }

@@ -65,21 +65,28 @@ impl ScopeCheck<'_, '_> {
         Ok(())
     }
 
-    /// On a network with foreign services, an alias or address could attract their connections.
+    /// On a network with foreign services, a name, alias, host name or address could attract their connections.
     fn check_network_names(&self, spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Verdict {
+        let old_name = before.map(|it| &it.name);
         let (container, before) = (&spec.task.container, before.map(|it| &it.task.container));
+        let old_hostname = before.and_then(|it| it.hostname.as_ref());
+        let own_names = [(Some(&spec.name), old_name), (container.hostname.as_ref(), old_hostname)];
         for (network, aliases) in &container.networks {
             let address = container.chosen_addresses.get(network);
             let has_new_address =
                 address.is_some() && address != before.and_then(|it| it.chosen_addresses.get(network));
             let known = before.and_then(|it| it.networks.get(network));
-            let added = || aliases.iter().filter(|alias| known.is_none_or(|it| !it.contains(*alias)));
+            let mut added: Vec<&String> =
+                aliases.iter().filter(|alias| known.is_none_or(|it| !it.contains(*alias))).collect();
+            added.extend(
+                own_names.iter().filter(|(new, old)| known.is_none() || new != old).filter_map(|it| it.0),
+            );
             let competes = |other: &Service| {
                 let names = other.spec.task.container.networks.get(network).into_iter().flatten();
                 let mut names = names.chain([&other.spec.name]);
                 has_new_address
-                    || added().any(|alias| alias.contains('.'))
-                    || names.any(|name| added().any(|alias| alias.eq_ignore_ascii_case(name)))
+                    || added.iter().any(|alias| alias.contains('.'))
+                    || names.any(|name| added.iter().any(|alias| alias.eq_ignore_ascii_case(name)))
             };
             let is_shared =
                 self.store.services_on_network(network).any(|it| self.is_foreign(it) && competes(it));
@@ -188,7 +195,10 @@ impl ScopeCheck<'_, '_> {
     fn check_host(&self, spec: &ServiceSpec, route: &Route, is_new: bool) -> Verdict {
         let (host, stack) = (&route.host, stack_of(&spec.labels));
         if !self.scope.allows_host(host) {
-            return Err(self.denied(&format!("the route host {host} is outside your scope")));
+            return Err(self.denied(&format!(
+                "the route host {host} is outside your scope; choose another host, or ask an admin to add it with \
+                 --route-host"
+            )));
         }
         let foreign = self.store.services().filter(|it| self.is_foreign(it)).flat_map(|it| &it.spec.routes);
         let foreign: Vec<&Route> =

@@ -400,6 +400,8 @@ fn a_foreign_target_is_not_found_by_name_id_or_prefix() {
         commands.extend(volume_commands(name));
         let access = VolumeAccessKind::Export;
         commands.push(AccessVolume { volume: name.to_owned(), node: node(1).id, access }.into());
+        commands.push(SetBackups { volume: name.to_owned(), schedule: None }.into());
+        commands.push(RecordBackup { volume: name.to_owned(), failure: None, inconsistency: None }.into());
     }
     for name in ["bank", "benk", "shop_eu"] {
         commands.push(RemoveStack { name: name.to_owned(), remove_volumes: true }.into());
@@ -458,6 +460,12 @@ fn an_own_object_that_a_foreign_service_uses_cannot_be_changed() {
         RemoveStack { name: "shop".to_owned(), remove_volumes: true }.into(),
         service("shop_new", |it| attach(it, "shop_net", &["DB"])).into(),
         service("shop_new", |it| attach(it, "shop_net", &["example.test"])).into(),
+        service("shop.example.test", |it| attach(it, "shop_net", &[])).into(),
+        service("shop_new", |it| {
+            attach(it, "shop_net", &[]);
+            it.task.container.hostname = Some("example.test".to_owned());
+        })
+        .into(),
     ]);
     for command in commands {
         world.assert_rejected(&format!("{command:?}"), command);
