@@ -75,6 +75,8 @@ pub struct BuildRequest {
     /// Prefixes every cache key. It is empty unless the operator is scoped. A step's result also depends on the network
     /// and on proxy variables, which may contain passwords, so builds never read the entries of another namespace.
     pub cache_namespace: String,
+    /// Previews have their own cache mounts, because a branch's files in them would reach the original's images.
+    pub is_for_preview: bool,
     pub no_cache: bool,
     /// Commands have only a loopback interface.
     pub without_network: bool,
@@ -356,7 +358,7 @@ impl Build {
         let scratch = self.store.new_scratch_dir()?;
         let mut content = self.input_digest(step, results, &scratch)?;
         if has_private_mounts(step) {
-            content += self.repository();
+            content += &self.mount_owner();
         }
         // All builds share the cache, so files from a redirected or unreachable host must not reach other builds.
         if matches!(step.operation, Operation::Run(_)) {
@@ -461,9 +463,11 @@ impl Build {
         Ok(digester.finish())
     }
 
-    /// Returns the repository of the image's first name.
-    fn repository(&self) -> &str {
-        self.request.names.first().map_or("", |name| name.rsplit_once(':').map_or(name, |it| it.0))
+    /// Identifies the builds that share cache mounts: those for the repository of the image's first name, or its previews.
+    fn mount_owner(&self) -> String {
+        let name = self.request.names.first().map_or("", String::as_str);
+        let repository = name.rsplit_once(':').map_or(name, |it| it.0);
+        format!("{repository}{}", if self.request.is_for_preview { " previews" } else { "" })
     }
 
     /// Returns an error if the build was cancelled or a step has failed.

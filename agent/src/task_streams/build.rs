@@ -226,6 +226,7 @@ fn convert_request(params: wire::BuildImage, files: &Path) -> Result<BuildReques
         shm_bytes,
         stack: _,
         cache_namespace,
+        is_for_preview,
     } = params;
     let normalize = |name: &String| name.parse::<Reference>().map(|name| name.to_string());
     let names = names.iter().map(normalize).collect::<Result<_, _>>().map_err(|error| chain(&error))?;
@@ -254,6 +255,7 @@ fn convert_request(params: wire::BuildImage, files: &Path) -> Result<BuildReques
         ssh_agents: None,
         names,
         cache_namespace,
+        is_for_preview,
         no_cache,
         without_network,
         extra_hosts: extra_hosts.into_iter().map(parse_extra_host).collect::<Result<_, _>>()?,

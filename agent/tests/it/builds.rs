@@ -365,6 +365,22 @@ fn cached_steps_and_cache_mounts_are_separate_per_namespace() {
     });
 }
 
+#[test]
+fn previews_share_cached_steps_with_the_original_but_no_cache_mounts() {
+    with_builder(|builder| async move {
+        let dockerfile = "FROM busybox\nRUN echo > /step\nARG ROUND\n\
+            RUN --mount=type=cache,target=/c echo $ROUND >> /c/rounds && cat /c/rounds > /rounds\n";
+        let cases = [(false, "0"), (true, "1"), (false, "0\n2"), (true, "1\n3")];
+        for (round, (is_for_preview, rounds)) in cases.into_iter().enumerate() {
+            let mut request = BuildRequest { is_for_preview, ..builder.request(dockerfile) };
+            request.request.arguments.insert("ROUND".to_owned(), round.to_string());
+            let built = builder.build(request).await;
+            assert_eq!(built.events.contains(&BuildEvent::Cached { step: 1 }), round > 0, "round {round}");
+            assert_eq!(built.read("rounds").trim(), rounds);
+        }
+    });
+}
+
 /// Each of the two stages waits for a marker file from the other stage.
 #[test]
 fn stages_build_concurrently_and_shared_steps_run_once() {

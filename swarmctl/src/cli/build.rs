@@ -46,6 +46,8 @@ pub struct BuildArgs {
     /// Stack that the image belongs to; operators who are limited to that stack can use it [default: the service's stack with --deploy]
     #[arg(long, value_name = "STACK")]
     pub stack: Option<String>,
+    #[arg(skip)]
+    pub is_for_preview: bool,
     /// Rebuild whenever a file changes, until Ctrl-C
     #[arg(long)]
     pub watch: bool,

@@ -148,7 +148,7 @@ impl Build {
         scratch: &ScratchDir,
     ) -> Result<CacheGuard, StepError> {
         // Each project has its own caches. A different owner or mode also selects a different cache.
-        let id = format!("{}{}\0{id}\0{access:?}", self.request.cache_namespace, self.repository());
+        let id = format!("{}{}\0{id}\0{access:?}", self.request.cache_namespace, self.mount_owner());
         loop {
             // The lock hides a new cache from other steps until its initial content is copied.
             let filling = self.store.fill_lock.lock();

@@ -147,7 +147,7 @@ impl DeploymentCheck<'_> {
                 end(StackState::Failed, format!("{message}; the rollback also failed: {failure_reason}"))
             }
             (StackState::Deploying, DeployProgress::Failed(failure_reason)) => {
-                if *keep_failed || stack.proven.is_none() || self.has_slow_start(stack, store) {
+                if *keep_failed || !has_rollback_target(stack) || self.has_slow_start(stack, store) {
                     return end(StackState::Failed, failure_reason);
                 }
                 Some(StackStep::RollBack { stack: Arc::clone(stack), failure_reason })
@@ -431,6 +431,12 @@ fn failure_reason(outcome: &Outcome) -> String {
         ("", None) => "the task exited".to_owned(),
         (reason, _) => reason.to_owned(),
     }
+}
+
+/// A preview starts with a revision without services. A rollback to it would delete the failed tasks and their logs.
+fn has_rollback_target(stack: &Stack) -> bool {
+    let is_empty = |number: u64| stack.revisions.get(&number).is_some_and(|it| it.services.is_empty());
+    stack.proven.is_some_and(|number| stack.preview.is_none() || !is_empty(number))
 }
 
 /// Whether a preview has expired, or is being removed and still has objects.

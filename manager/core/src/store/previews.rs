@@ -24,12 +24,20 @@ impl Store {
         self.file_by_name(FileKind::Config, &volume.name).filter(|it| Scope::owner(&it.labels).is_none())
     }
 
-    /// Returns the images that were built for a stack and that no service uses.
+    /// Returns the images that were built for a preview and that no service uses.
+    ///
+    /// An earlier stack of the same name may have left images. They count only if they have the tag of a preview.
     pub fn unused_images_of<'a>(&'a self, stack: &'a str) -> impl Iterator<Item = &'a Arc<Image>> {
         let is_used = |image: &Image| {
             let mut used = self.services().map(|service| &service.spec.task.container.image);
             used.any(|it| it.source == PullSource::Cluster && it.name == image.name)
         };
-        self.images().filter(move |image| image.stack.as_deref() == Some(stack) && !is_used(image))
+        let created_at = self.stack(stack).map(|it| it.created_at);
+        let is_own = move |image: &Image| {
+            image.stack.as_deref() == Some(stack)
+                && (created_at.is_some_and(|at| image.created_at >= at)
+                    || Image::split_name(&image.name).1.starts_with(stack))
+        };
+        self.images().filter(move |image| is_own(image) && !is_used(image))
     }
 }

@@ -279,6 +279,7 @@ fn prepare_request(args: BuildArgs) -> Result<(v1::BuildImage, BuildContext)> {
     let request = v1::BuildImage {
         names: args.tags,
         stack: args.stack.unwrap_or_default(),
+        is_for_preview: args.is_for_preview,
         dockerfile: source.dockerfile.clone(),
         target_stage: args.target,
         arguments: arguments.map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),

@@ -144,8 +144,6 @@ async fn apply(
     let spec = request.spec.clone().unwrap_or_default();
     // Even an unchanged deployment renews the expiry of a preview.
     let is_unchanged = changes.is_empty() && volume_seeds.is_empty() && preview.is_none();
-    // A new preview must not roll back to its revision without services, which would delete the failed tasks' logs.
-    let is_new_preview = preview.is_some() && current.as_ref().is_none_or(|it| it.services.is_empty());
     let supersedes_previous =
         current.as_ref().is_some_and(|stack| stack.state() == v1::stack::State::Deploying);
     let is_awaited = |name: &String| {
@@ -172,7 +170,7 @@ async fn apply(
     let stack = match current.filter(|stack| is_unchanged && stack.state() != v1::stack::State::Failed) {
         Some(stack) => stack,
         None => {
-            (request.dry_run, request.keep_failed) = (false, *keep_failed || is_new_preview);
+            (request.dry_run, request.keep_failed) = (false, *keep_failed);
             let response = client.stacks().deploy(request).await?.into_inner();
             response.stack.unwrap_or_default()
         }
@@ -380,6 +378,9 @@ async fn build_and_plan(
     let mut request = dry_run_request(stack_args, services, &project, &mut stack);
     let response =
         deploy_request::dry_run(client, &mut stack, &mut request, stack_args.images.pull, &volumes).await?;
+    if is_deployment && project.preview.is_some() {
+        preview::check_not_removed(&project.project_name, response.stack.as_ref())?;
+    }
     response.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     // The version makes the deployment fail if the stack has changed since the dry run.
     request.version = response.stack.as_ref().and_then(|stack| stack.meta).map_or(0, |meta| meta.version);

@@ -48,6 +48,7 @@ pub async fn build(
                 .map(|number| (name.clone(), number)),
         );
     }
+    builds.iter_mut().for_each(|(_, args)| args.is_for_preview = !stack.preview_images.is_empty());
     super::preview::use_own_base_images(&mut builds, &stack.preview_images);
     let dependencies = build_dependencies(&builds);
     if let BuildPurpose::Plan(plan_tags) = &mut purpose {
@@ -164,6 +165,7 @@ fn build_args(image: &str, build: &Build, quiet: bool, files: &mut Vec<NamedTemp
         build_context: build.additional_contexts.clone().into_iter().collect(),
         deploy: None,
         stack: Some(build.stack.clone()),
+        is_for_preview: false,
         watch: false,
         dry_run: false,
         no_cache: build.no_cache,

@@ -2,8 +2,10 @@
 
 pub mod mounts;
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 
+use swarm_model::{Preview, Scope, Stack};
 use swarm_proto::v1;
 
 use super::super::run::{RunOptions, run_once};
@@ -50,6 +52,7 @@ pub async fn run(client: &Client, project: ProjectArgs, args: &ComposeRunArgs) -
         mode: Some(v1::ServiceMode {
             mode: Some(v1::service_mode::Mode::Replicated(v1::service_mode::Replicated { replicas: 1 })),
         }),
+        labels: preview_labels(&template.labels),
         ports: if args.service_ports { template.ports } else { Vec::new() },
         task: Some(one_off_task(template_task.clone(), command, args)),
         ..Default::default()
@@ -59,6 +62,18 @@ pub async fn run(client: &Client, project: ProjectArgs, args: &ComposeRunArgs) -
     let outcome = run_once(client, spec, &session).await;
     mounts::finish(client, &mounts::path_volumes(&template_task, &args.volume), &volumes_before).await;
     outcome
+}
+
+/// Makes the one-off service of a preview expire with it, also if `swarmctl` is killed. With the stack's label, `up`
+/// would treat the service as an orphan.
+fn preview_labels(template: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+    match (template.get(Preview::LABEL), template.get(Stack::LABEL)) {
+        (Some(preview), Some(stack)) => BTreeMap::from([
+            (Preview::LABEL.to_owned(), preview.clone()),
+            (Scope::OWNER_LABEL.to_owned(), stack.clone()),
+        ]),
+        _ => BTreeMap::new(),
+    }
 }
 
 fn one_off_task(mut task: v1::TaskSpec, command: &[String], args: &ComposeRunArgs) -> v1::TaskSpec {

@@ -111,6 +111,15 @@ pub async fn check(client: &Client, project: &Project) -> Result<Option<v1::Stac
     }
 }
 
+/// Fails if the preview was removed during its builds. The deployment would otherwise recreate it with empty volumes.
+pub fn check_not_removed(name: &str, current: Option<&v1::Stack>) -> Result<()> {
+    if current.is_some_and(|stack| stack.state() != v1::stack::State::Removing) {
+        return Ok(());
+    }
+    Err(Failure::failed(format!("the preview {name} expired or was removed during this deployment"))
+        .hint("run the command again to create a new preview"))
+}
+
 /// `down` keeps the volumes of an ordinary stack. A preview with that stack's name would use and then delete them.
 async fn check_no_volumes(client: &Client, stack: &str) -> Result<()> {
     let is_of_stack = |volume: &v1::Volume| match volume.labels.get(Stack::LABEL) {

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use swarm_manager_core::api::{
-    CreateFile, CreateVolume, DeployStack, ListFiles, ListImages, ListNetworks, ListServices, ListStacks,
-    ListVolumes, PreviewRequest, PutImage, RemoveService, RemoveStack, StackSpec,
+    CreateFile, CreateVolume, DeployStack, GetStack, ListFiles, ListImages, ListNetworks, ListServices,
+    ListStacks, ListVolumes, PreviewRequest, PutImage, RemoveService, RemoveStack, StackSpec,
 };
 use swarm_model::{
     FileContent, FileKey, FileKind, FileTarget, FileUse, Image, Mount, MountKind, NetworkSpec, PortMode,
-    Timestamp, VolumeScope, VolumeSpec,
+    RestartCondition, StackState, Timestamp, VolumeScope, VolumeSpec,
 };
 use swarm_sim::script::TestWorld;
 use swarm_sim::script::specs::{self, deploy_request};
@@ -112,6 +112,17 @@ fn each_deployment_renews_a_preview_and_nothing_is_left_after_its_expiry() {
 }
 
 #[test]
+fn the_images_of_an_earlier_stack_with_the_same_name_stay() {
+    let mut world = world_with_shop();
+    put_image(&mut world, PREVIEW);
+    world.run_for(Duration::from_secs(1));
+    let before = names(&mut world);
+    world.command(preview(&stack(PREVIEW))).unwrap();
+    world.run_for(TTL * 3 / 2);
+    assert_eq!(names(&mut world), before);
+}
+
+#[test]
 fn a_volume_that_another_service_uses_is_removed_after_that_service() {
     let mut world = world_with_shop();
     let before = names(&mut world);
@@ -186,4 +197,22 @@ fn a_preview_and_a_regular_stack_never_replace_each_other() {
     world.command(remove).unwrap();
     world.run_until("the stack is gone", |world| !names(world).iter().any(|it| it == PREVIEW));
     assert!(error(&mut world, preview(&spec)).contains("volume shop-pr-1_data still exists"));
+}
+
+#[test]
+fn a_failed_preview_does_not_roll_back_to_its_revision_without_services() {
+    let mut world = TestWorld::with_agents(501, 1, 2);
+    let state = |world: &mut TestWorld| world.query(GetStack(PREVIEW.to_owned())).unwrap().stack.status.state;
+    world.command(preview(&specs::stack(PREVIEW, &[]))).unwrap();
+    world.run_until("the stack is done", |world| state(world) == StackState::Done);
+    let mut bad = stack(PREVIEW);
+    bad.services[0] = (*specs::with_image(&bad.services[0], "bad")).clone();
+    bad.services[0].task.restart.condition = RestartCondition::None;
+    bad.services[0].update.monitor = TTL / 2;
+    world.command(preview(&bad)).unwrap();
+    world.run_until("the deployment has failed", |world| {
+        super::stacks::break_tasks(world, ":bad");
+        state(world) == StackState::Failed
+    });
+    assert!(names(&mut world).contains(&format!("{PREVIEW}_web")));
 }
