@@ -353,6 +353,17 @@ pub async fn wake(client: &Client, name: &str) -> Result<v1::Service> {
     Ok(client.services().wake(v1::GetServiceRequest { service: name.to_owned() }).await?.into_inner())
 }
 
+/// Wakes the asleep services that `spec` depends on, and waits until they run.
+pub async fn wake_dependencies(client: &Client, spec: &v1::ServiceSpec, wait: &WaitArgs) -> Result<()> {
+    let mut woken = Vec::new();
+    for dependency in &spec.depends_on {
+        if get(client, &dependency.service).await.is_ok_and(|service| service.asleep) {
+            woken.push(wake(client, &dependency.service).await?);
+        }
+    }
+    crate::progress::wait_settled(client, woken, wait).await
+}
+
 async fn wake_all(client: &Client, names: &[String], wait: &WaitArgs) -> Result<()> {
     older_managers::require_format(client, 14, "sleeping services").await?;
     let mut woken = Vec::new();

@@ -44,6 +44,9 @@ pub async fn run(client: &Client, project: ProjectArgs, args: &ComposeRunArgs) -
     // Print no deployment progress, so that the command's output is only the container's.
     let wait = WaitArgs { detach: false, quiet: true, timeout: args.timeout };
     let template = deploy::deploy_prerequisites(client, &stack_args, name, !args.no_deps, &wait).await?;
+    if !args.no_deps {
+        service::wake_dependencies(client, &template, &wait).await?;
+    }
     let template_task = template.task.unwrap_or_default();
     // A scoped deployer can create only names that start with `STACK_`.
     let prefix = template.name.strip_suffix(name.as_str()).unwrap_or_default();
