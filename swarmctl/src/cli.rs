@@ -33,9 +33,9 @@ use std::ffi::OsString;
 
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use crate::context::{CONTEXT_ENV_VAR, HOST_ENV_VAR};
 use crate::output::Format;
 use crate::parse;
+use crate::selection_variables::{CONTEXT_ENV_VAR, HOST_ENV_VAR};
 
 pub use build::{BuildArgs, BuildSecret, BuildSsh, ProgressFormat, SecretSource};
 pub use cluster::{

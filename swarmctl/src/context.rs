@@ -23,9 +23,6 @@ pub use storage::{ContextStore, check_name};
 pub const LOCAL_SOCKET: &str = "/run/swarm/swarmd.sock";
 /// The reserved context name for [`LOCAL_SOCKET`].
 pub const LOCAL_CONTEXT: &str = "default";
-/// `SWARM_HOST` takes precedence over `SWARMCTL_CONTEXT`.
-pub const HOST_ENV_VAR: &str = "SWARM_HOST";
-pub const CONTEXT_ENV_VAR: &str = "SWARMCTL_CONTEXT";
 
 #[derive(Debug)]
 pub enum Target {

@@ -31,6 +31,7 @@ mod published_ports;
 mod route_auth;
 mod route_urls;
 mod routes;
+mod selection_variables;
 mod ssh;
 mod token_login;
 mod wait_until;

@@ -11,9 +11,9 @@ use swarm_pki::{
 };
 use swarm_proto::v1::exchange_token_request::Proof;
 
-use crate::context::{CONTEXT_ENV_VAR, HOST_ENV_VAR};
 use crate::failure::{Failure, FailureCode, Result};
 use crate::oidc::{GITHUB_TOKEN_ENV_VAR, ID_TOKEN_ENV_VAR, OIDC_ENV_VAR, OidcLogin};
+use crate::selection_variables::{CONTEXT_ENV_VAR, HOST_ENV_VAR};
 
 pub const TOKEN_ENV_VAR: &str = "SWARMCTL_TOKEN";
 /// The variables that are hidden from Compose files and from the programs that read them.

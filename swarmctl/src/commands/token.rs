@@ -11,11 +11,11 @@ use super::operator::{
 };
 use crate::cli::{CreateTokenArgs, ListArgs, TokenCommand};
 use crate::client::Client;
-use crate::context::HOST_ENV_VAR;
 use crate::failure::{Failure, Result};
 use crate::oidc::{AUDIENCE_ENV_VAR, OIDC_ENV_VAR};
 use crate::older_managers::require_format;
 use crate::output::{rfc3339, short_id};
+use crate::selection_variables::HOST_ENV_VAR;
 use crate::token_login::TOKEN_ENV_VAR;
 
 const DEFAULT_LIFE: Duration = Duration::from_secs(90 * 24 * 60 * 60);

@@ -10,16 +10,11 @@ use swarm_model::{Cluster, FileKind, JoinSecrets, Node, Scope, Unmount, Volume};
 
 use super::Store;
 use super::indexes::Indexes;
+use super::state::ScopeLimit;
 use super::tables::Tables;
 
 /// Replaces the name of a foreign service that affects an object of the scope.
 pub(crate) const FOREIGN_SERVICE: &str = "a service of another stack";
-
-#[derive(Debug, PartialEq)]
-pub(super) struct ScopeLimit {
-    scope: Arc<Scope>,
-    whole: Store,
-}
 
 impl Store {
     /// Returns the part of the store that `scope` may read. The cost grows with the nodes and the scope's tasks.

@@ -9,7 +9,6 @@ use swarm_model::{
 };
 
 use super::indexes::Indexes;
-use super::scoped::ScopeLimit;
 use super::stored_object::{DecodeError, StoredObject, decode_singleton};
 use super::tables::{FORMAT_TABLE, Tables};
 use super::{Operators, RemovedNodes, ServiceRecord};
@@ -23,6 +22,12 @@ pub(crate) struct Store {
     pub(super) indexes: Indexes,
     /// Set only in the result of [`Self::limited_to`].
     pub(super) limit: Option<Arc<ScopeLimit>>,
+}
+
+#[derive(Debug, PartialEq)]
+pub(super) struct ScopeLimit {
+    pub(super) scope: Arc<swarm_model::Scope>,
+    pub(super) whole: Store,
 }
 
 impl Store {

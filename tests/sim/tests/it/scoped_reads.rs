@@ -95,7 +95,10 @@ fn reads(node: &str) -> Vec<(Request, &'static str)> {
         (explain("shop_web"), "shop_data"),
         (explain("vaul"), "NoMatch"),
         (Request::query(GetService("vaul_web".to_owned())), "NotFound"),
-        (Request::command(UpdateVolume { name: "shop_data".to_owned(), warm_copies: 0 }), "shop_web"),
+        (
+            Request::command(UpdateVolume { name: "shop_data".to_owned(), warm_copies: 0 }),
+            "also used outside",
+        ),
     ]
 }
 

@@ -35,13 +35,13 @@ pub async fn call(
         let held = stream::pending().take(usize::from(is_held_open));
         let request = Request::new(stream::iter(messages.to_vec()).chain(held));
         let mut responses = client.streaming(request, path, RawCodec).await?.into_inner();
-        let mut patience = if must_respond { RESPONSE_TIMEOUT } else { QUIET_PERIOD };
-        let mut stop_at = tokio::time::Instant::now() + patience;
+        let mut timeout = if must_respond { RESPONSE_TIMEOUT } else { QUIET_PERIOD };
+        let mut stop_at = tokio::time::Instant::now() + timeout;
         while let Ok(message) = tokio::time::timeout_at(stop_at, responses.message()).await {
             let Some(message) = message? else { break };
             bytes.extend(message);
             // The limit is set once, because some streams never pause.
-            if std::mem::take(&mut patience) > QUIET_PERIOD {
+            if std::mem::take(&mut timeout) > QUIET_PERIOD {
                 stop_at = tokio::time::Instant::now() + QUIET_PERIOD;
             }
         }
