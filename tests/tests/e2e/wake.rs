@@ -38,7 +38,7 @@ fn a_burst_wakes_a_service_and_its_database_once() {
         cluster.wait_asleep(service);
     }
     poll_until("no shim is left", || cluster.processes(1), |pids| pids.len() == 1);
-    cluster.wait_text(1, "status", 0, "asleep");
+    cluster.wait_text(1, "status", 0, "Asleep: app_db, app_web.");
 
     // This request stays open, so the stack does not sleep again during the checks.
     let mut open_request = TcpStream::connect(cluster.endpoint(1, 80)).unwrap();

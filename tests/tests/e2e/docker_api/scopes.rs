@@ -179,7 +179,7 @@ fn a_scoped_deployer_can_neither_read_nor_change_a_foreign_stack() {
     deploy(&sh, "swarmctl", "bank");
     deploy(&sh, LAPTOP, "shop");
     // Unused objects, for the operations that prune.
-    sh.ok("swarmctl volume create bank_spare; swarmctl network create bank_spare; swarmctl tag bank-teller bank-spare");
+    sh.ok("swarmctl volume create bank_spare; swarmctl network create bank_spare; swarmctl image tag bank-teller bank-spare");
 
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let admin = runtime.block_on(cluster.channel(1));
