@@ -27,8 +27,8 @@ pub(in crate::admission) fn check_access(
             return Err(ApiError::NotFound { kind, query, candidates: Vec::new() });
         }
     };
-    // Both stack `shop` and stack `shop_db` can have a volume `shop_db_data`.
-    let stacks: Vec<&str> = volume.match_indices('_').map(|(at, _)| &volume[..at]).collect();
+    // Both stack `shop` and stack `shop_db` can have a volume `shop_db_data` or `shop_db.data`.
+    let stacks: Vec<&str> = Store::stack_prefixes(volume).collect();
     let own_stack = stacks.iter().find(|stack| scope.allows_stack(stack));
     if !owns_volume(store, scope, volume).unwrap_or(own_stack.is_some()) {
         return Err(ApiError::Denied(format!(

@@ -38,6 +38,7 @@ fn secret((id, name, stack): (u128, &str, Option<&str>)) -> Action {
 fn check(name: &str, location: &BackupLocation) -> Result<(), ApiError> {
     let volumes = [
         ("shop_db", Some("shop")),
+        ("shop.data", Some("shop")),
         ("shop_db_data", Some("shop")),
         ("uploads", Some("shop")),
         ("shop_taken", Some("other")),
@@ -57,6 +58,10 @@ fn in_a_directory_a_scope_uses_only_backups_that_no_other_stack_can_have_written
     for (name, in_shared, in_own) in [
         ("shop_db", true, true),
         ("shop_removed", true, true),
+        ("shop.data", true, true),
+        ("shop.removed", true, true),
+        ("shop_admin.removed", false, true),
+        ("other.removed", false, false),
         ("shop_db_data", false, true),
         ("shop_admin_removed", false, true),
         ("uploads", false, true),
