@@ -14,7 +14,7 @@ pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "
 
 /// Marks the error of a node that cannot serve the cluster's API: it is a worker, locked, or in no cluster.
 pub const NO_MANAGER_TRAILER: &str = "swarm-no-manager";
-/// Marks the rejection of a request about a whole node, because the caller is limited to some stacks.
+/// Marks the rejection of a request about a whole node or a stack, because it is outside the caller's scope.
 pub const SCOPED_TRAILER: &str = "swarm-scoped";
 
 /// Marks the response or error of a log search. An older manager ignores the search's filters and does not set it.

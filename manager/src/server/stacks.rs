@@ -11,9 +11,10 @@ use swarm_model::{
     BackupSchedule, FieldChange, FieldValue, FileKind, RevisionOutcome, Stack, StackRevision, legacy_text,
 };
 use swarm_proto::convert::WireField;
-use swarm_proto::v1;
 use swarm_proto::v1::stack::revision::Outcome;
 use swarm_proto::v1::stacks_server::Stacks;
+use swarm_proto::{SCOPED_TRAILER, v1};
+use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
 use super::callers::{principal, split_principal};
@@ -88,7 +89,17 @@ impl Stacks for Operations {
 
     async fn get(&self, request: Request<v1::GetStackRequest>) -> Reply<v1::Stack> {
         let by = principal(&request)?;
-        Ok(Response::new(wire_stack(&self.query(&by, GetStack(request.into_inner().name)).await?)))
+        let name = request.into_inner().name;
+        // The mark depends only on the name, so it does not reveal whether the stack exists.
+        let is_foreign = by.scope().is_some_and(|scope| !scope.allows_stack(&name));
+        let view = self.query(&by, GetStack(name)).await.map_err(|error| {
+            let mut status = Status::from(error);
+            if is_foreign {
+                status.metadata_mut().insert(SCOPED_TRAILER, MetadataValue::from_static("1"));
+            }
+            status
+        })?;
+        Ok(Response::new(wire_stack(&view)))
     }
 
     async fn rollback(&self, request: Request<v1::RollbackStackRequest>) -> Reply<v1::DeployStackResponse> {

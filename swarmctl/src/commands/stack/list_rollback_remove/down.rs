@@ -4,13 +4,13 @@ use std::time::{Duration, Instant};
 
 use swarm_compose::Project;
 use swarm_model::Stack;
-use swarm_proto::v1;
+use swarm_proto::{SCOPED_TRAILER, v1};
 
 use super::super::project;
 use super::{print_kept_volumes, remove_stack};
 use crate::cli::{DownArgs, ProjectArgs};
 use crate::client::Client;
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 
 /// How long to wait for the nodes to delete the volumes. Until then, `up` cannot reuse the volumes' names.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -18,7 +18,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub async fn down(client: &Client, name: &str, args: &DownArgs) -> Result<()> {
     let stack = match client.stacks().get(v1::GetStackRequest { name: name.to_owned() }).await {
-        Err(status) if status.code() == tonic::Code::NotFound => None,
+        Err(status) if status.code() == tonic::Code::NotFound => {
+            // The stack may be running, although the caller cannot see it.
+            if status.metadata().contains_key(SCOPED_TRAILER) {
+                let denied = tonic::Status::permission_denied(format!("stack {name} is outside your scope"));
+                return Err(
+                    Failure::from(denied).hint("check the name, or ask an admin to add it with --stack")
+                );
+            }
+            None
+        }
         found => Some(found?.into_inner()),
     };
     // Once a stack's removal has started, the managers no longer list its volumes, so delete them by label.
