@@ -240,7 +240,8 @@ pub fn relative_time(micros: u64) -> String {
     let Some(time) = timestamp(micros) else { return String::new() };
     match time.duration_since(jiff::Timestamp::now()).as_secs() {
         ..=0 => time_ago(micros),
-        seconds => format!("in {}", format_period(seconds)),
+        // Periods are rounded down. With the margin, a lifetime of 72 hours that has just begun is "in 3 days".
+        seconds => format!("in {}", format_period(seconds + (seconds / 100).min(60))),
     }
 }
 
@@ -287,6 +288,13 @@ mod tests {
     fn templates_escape_the_controls_that_they_do_not_contain() {
         let rows = [Row::default().field("Name", "\x1b]0;a\x07")];
         assert_eq!(render_template(&rows, "{{.Name}}\0", false).unwrap(), "\\u001b]0;a\\u0007\0\n");
+    }
+
+    #[test]
+    fn a_lifetime_that_has_just_begun_is_shown_in_full() {
+        let now = u64::try_from(jiff::Timestamp::now().as_microsecond()).unwrap();
+        assert_eq!(relative_time(now + (72 * 3_600 - 1) * 1_000_000), "in 3 days");
+        assert_eq!(relative_time(now + 71 * 3_600 * 1_000_000), "in 2 days");
     }
 
     #[test]

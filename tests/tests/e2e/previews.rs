@@ -55,6 +55,8 @@ fn a_preview_copies_a_stack_without_changing_it_and_expires_without_a_trace() {
     cluster.ctl_ok(&up("--preview pr-1 --copy-data-from shop"));
     assert_eq!(exec("cat /data/f"), "new\n");
     assert!(cluster.ctl_ok("stack ls --format '{{.Name}} {{.PreviewOf}}'").contains("shop-pr-1 shop\n"));
+    let unscheduled = cluster.ctl("status --format '{{json .VolumesWithoutBackupSchedule}}'").stdout;
+    assert!(unscheduled.starts_with('[') && !unscheduled.contains("pr-1"), "{unscheduled}");
 
     // The preview may expire before this command has finished, so its result is not checked.
     cluster.ctl(&up("--preview pr-1 --ttl 1s --detach"));

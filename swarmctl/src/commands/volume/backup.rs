@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use serde_json::json;
-use swarm_model::{BackupLocation, Command};
+use swarm_model::{BackupLocation, Command, Stack};
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 use swarm_proto::v1::from_task::Message as TaskReply;
@@ -318,12 +318,18 @@ pub async fn all_volumes(client: &Client) -> Result<Vec<v1::Volume>> {
     list_all(client).await
 }
 
-/// Returns the volumes that services mount, that have data on a node and that have no schedule. The result only adds
-/// a note to `status`, so it is empty if the managers do not respond.
+/// Returns the volumes that services mount, that have data on a node and that have no schedule, except those of
+/// previews. The result only adds a note to `status`, so it is empty if the managers do not respond.
 pub async fn unscheduled_volumes(client: &Client) -> Vec<String> {
-    let Ok(Ok(volumes)) = tokio::time::timeout(NOTE_TIMEOUT, list_all(client)).await else {
+    let lists = async {
+        let stacks = client.stacks().list(v1::ListStacksRequest {}).await.ok()?.into_inner().stacks;
+        Some((stacks, list_all(client).await.ok()?))
+    };
+    let Ok(Some((stacks, mut volumes))) = tokio::time::timeout(NOTE_TIMEOUT, lists).await else {
         return Vec::new();
     };
+    let is_preview = |name: &str| stacks.iter().any(|it| it.preview.is_some() && it.name == name);
+    volumes.retain(|it| !it.labels.get(Stack::LABEL).is_some_and(|stack| is_preview(stack)));
     let has_data = |it: &v1::Volume| !it.removed && !it.services.is_empty() && !it.copies.is_empty();
     volumes.into_iter().filter(|it| has_data(it) && it.backups.is_none()).map(|it| it.name).collect()
 }
