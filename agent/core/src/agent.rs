@@ -103,6 +103,7 @@ pub struct AgentCore {
     health_port: HealthPortState,
     /// The message for the operator while this node's disk is nearly full.
     disk_shortage: Option<String>,
+    preview_images: crate::preview_images::PreviewImages,
     /// Set while the node prepares to restart, shut down or leave the cluster.
     shutdown: Option<PendingShutdown>,
     timers: Timers,
@@ -154,6 +155,7 @@ impl AgentCore {
             backends: BackendPolling::default(),
             health_port: HealthPortState::default(),
             disk_shortage: None,
+            preview_images: Default::default(),
             shutdown: None,
             timers: Timers::default(),
             operations: Vec::new(),
@@ -433,7 +435,8 @@ impl AgentCore {
             Some(_) => (Duration::ZERO, URGENT_IMAGE_GC_INTERVAL),
             None => (UNUSED_IMAGE_RETENTION, IMAGE_GC_INTERVAL),
         };
-        self.operations.push(Operation::CollectGarbage { images, unused_retention });
+        let discarded = self.preview_images.take_due();
+        self.operations.push(Operation::CollectGarbage { images, unused_retention, discarded });
         self.timers.set(Timer::CollectGarbage, now + next);
     }
 }

@@ -24,6 +24,7 @@ mod mesh_follower;
 mod networks_follower;
 mod operation_queue;
 mod port_watch;
+mod preview_images;
 mod probes;
 mod readiness;
 mod restarts;

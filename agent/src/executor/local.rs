@@ -190,13 +190,18 @@ impl LocalExecutor {
         Ok((Arc::new(Self { builds, containers, storage, data_path, meter, node }), recovered))
     }
 
-    fn collect_garbage(&self, images: BTreeSet<ImageRefKey>, unused_retention: Duration) {
+    fn collect_garbage(
+        &self,
+        images: BTreeSet<ImageRefKey>,
+        unused_retention: Duration,
+        discarded: BTreeSet<ImageRefKey>,
+    ) {
         let (node, builds) = (Arc::clone(&self.node), Arc::clone(&self.builds));
         self.node.task_tracker.spawn(async move {
             let runtime = Arc::clone(&node.runtime);
             let layers = tokio::task::spawn_blocking(move || runtime.layers_in_use()).await;
             let layers = layers.unwrap_or_else(|error| Err(io::Error::other(error)));
-            node.images.collect_garbage(GcRoots { images, unused_retention, layers }).await;
+            node.images.collect_garbage(GcRoots { images, unused_retention, discarded, layers }).await;
             // The panic hook has already reported any panic.
             let _ = tokio::task::spawn_blocking(move || builds.prune_and_sync()).await;
         });
@@ -249,8 +254,8 @@ impl Executor for LocalExecutor {
                 node.tasks.upsert(task, |local| local.last_task_of = Some(service))
             }
             Operation::Remove(task) => containers::remove(containers, task),
-            Operation::CollectGarbage { images, unused_retention } => {
-                self.collect_garbage(images, unused_retention)
+            Operation::CollectGarbage { images, unused_retention, discarded } => {
+                self.collect_garbage(images, unused_retention, discarded)
             }
             Operation::ReceiveVolume { key, from, images } => moves::receive(storage, key, from, images),
             Operation::SendVolume { key, to, node_index, max_rate_bytes, source } => {

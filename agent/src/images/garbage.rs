@@ -30,6 +30,8 @@ pub(super) fn unused_limit_bytes(disk_bytes: u64) -> u64 {
 pub(crate) struct GcRoots {
     pub images: BTreeSet<ImageRefKey>,
     pub unused_retention: Duration,
+    /// Images that get no retention period.
+    pub discarded: BTreeSet<ImageRefKey>,
     /// The layer directories that containers use, regardless of image records. After an error, all layers are kept.
     pub layers: io::Result<BTreeSet<PathBuf>>,
 }
@@ -102,7 +104,9 @@ impl ImageStore {
             } else {
                 let unshared = image_blobs().filter(|blob| !blobs.contains(&blob.digest));
                 let bytes: u64 = unshared.map(|blob| blob.size).sum();
-                if age(last_use) >= needed.unused_retention || unused_bytes + bytes > self.unused_limit_bytes
+                if age(last_use) >= needed.unused_retention
+                    || is_used(&needed.discarded, &record.name, &digest)
+                    || unused_bytes + bytes > self.unused_limit_bytes
                 {
                     self.records.remove(&digest).map_err(|error| chain(&error))?;
                     evicted.extend(image_blobs().map(|blob| blob.digest));
@@ -193,7 +197,14 @@ mod tests {
     }
 
     async fn collect(images: &Images, unused_retention: Duration, layers: io::Result<BTreeSet<PathBuf>>) {
-        images.collect_garbage(GcRoots { images: BTreeSet::new(), unused_retention, layers }).await;
+        images
+            .collect_garbage(GcRoots {
+                discarded: BTreeSet::new(),
+                images: BTreeSet::new(),
+                unused_retention,
+                layers,
+            })
+            .await;
     }
 
     #[tokio::test]
@@ -230,7 +241,10 @@ mod tests {
         let (images, unused_retention) = ([ImageRefKey::from(&all[0])].into(), Duration::from_hours(24));
         let stored = || store.content.list().unwrap().iter().map(|(_, bytes)| bytes).sum::<u64>();
         let before = stored();
-        let removed = store.collect(GcRoots { images, unused_retention, layers: Ok(BTreeSet::new()) }, now);
+        let removed = store.collect(
+            GcRoots { discarded: BTreeSet::new(), images, unused_retention, layers: Ok(BTreeSet::new()) },
+            now,
+        );
         assert_eq!(removed.map(|it| (it.count, it.bytes)), Ok((2, before - stored())));
         let has = |bytes| store.content.contains(&Digest::of(&vec![0; bytes]));
         assert_eq!([100_000, 10_001, 10_002, 10_003, 50_000].map(has), [true, true, false, true, false]);
@@ -248,6 +262,7 @@ mod tests {
 
         let later = SystemTime::now() + Duration::from_secs(7_200);
         let needed = GcRoots {
+            discarded: BTreeSet::new(),
             images: BTreeSet::new(),
             unused_retention: Duration::from_secs(86_400),
             layers: Ok(BTreeSet::new()),

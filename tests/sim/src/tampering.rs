@@ -237,6 +237,7 @@ impl World {
 
     pub fn tamper_operation(&mut self, operation: Operation) -> Operation {
         let no_op = Operation::CollectGarbage {
+            discarded: Default::default(),
             images: std::collections::BTreeSet::new(),
             unused_retention: Duration::from_secs(3600),
         };

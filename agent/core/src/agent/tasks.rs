@@ -172,6 +172,12 @@ impl AgentCore {
                 self.advance_status(task, stopped);
             }
             NextStep::Remove => {
+                if self.preview_images.add(&entry.assignment) {
+                    self.timers.set(
+                        crate::timers::Timer::CollectGarbage,
+                        now + crate::preview_images::COLLECTION_DELAY,
+                    );
+                }
                 let record = self.tasks.remove(&task).map(|entry| entry.to_record());
                 self.removals.insert(task, TaskRemoval { record, failures: 0 });
                 self.remove_queue.enqueue(task);

@@ -169,6 +169,8 @@ pub enum Operation {
     CollectGarbage {
         images: BTreeSet<ImageRefKey>,
         unused_retention: Duration,
+        /// Images to remove however recently they were used, unless they are in `images`.
+        discarded: BTreeSet<ImageRefKey>,
     },
 }
 

@@ -60,7 +60,7 @@ async fn prune_images(
     loop {
         let runtime = Arc::clone(&node.runtime);
         let layers = run_blocking(move || runtime.layers_in_use()).await;
-        let roots = GcRoots { images: needed.clone(), unused_retention, layers };
+        let roots = GcRoots { discarded: BTreeSet::new(), images: needed.clone(), unused_retention, layers };
         if let Some(result) = node.images.try_collect(roots).await {
             return Some(result.map(|removed| removed.bytes));
         }

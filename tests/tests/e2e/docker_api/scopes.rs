@@ -57,13 +57,12 @@ fn deploy(sh: &Shell, swarmctl: &str, stack: &str) {
     sh.ok(&format!("cd {stack} && {swarmctl} up -d"));
 }
 
-/// Panics if the response contains a foreign text that the request does not.
-#[track_caller]
-fn assert_no_leak(label: &str, request: &[u8], response: &[u8], foreign: &Objects) {
+/// Reports a foreign text that the response contains and the request does not.
+fn find_leak(label: &str, request: &[u8], response: &[u8], foreign: &Objects) -> Option<String> {
     let [request, response] = [request, response].map(String::from_utf8_lossy);
-    for text in foreign.private_texts() {
-        assert!(request.contains(&text) || !response.contains(&text), "{label} reveals {text}: {response}");
-    }
+    let text =
+        foreign.private_texts().into_iter().find(|it| !request.contains(it) && response.contains(it))?;
+    Some(format!("{label} reveals {text}: {response}"))
 }
 
 async fn connect(cluster: &Cluster, token: &str) -> Channel {
@@ -84,21 +83,20 @@ async fn try_foreign_stack(channel: &Channel, own: &Objects, foreign: &Objects) 
             let response =
                 raw_call::call(channel, operation, &messages, expected != Expected::Filtered).await;
             let code = response.code;
-            match expected {
+            let text = String::from_utf8_lossy(&response.bytes);
+            let is_expected = match expected {
                 // Only a node's local socket serves `Local`.
-                Expected::Denied if operation.starts_with("Local/") => assert_eq!(code, Code::Unimplemented),
-                Expected::Denied => assert_eq!(code, Code::PermissionDenied, "{label}"),
-                Expected::Rejected | Expected::RejectedUnchecked => assert!(
-                    matches!(code, Code::PermissionDenied | Code::NotFound),
-                    "{label}: {code:?} {}",
-                    String::from_utf8_lossy(&response.bytes)
-                ),
-                Expected::Filtered => {}
-            }
-            assert_no_leak(&label, &messages.concat(), &response.bytes, foreign);
+                Expected::Denied if operation.starts_with("Local/") => code == Code::Unimplemented,
+                Expected::Denied => code == Code::PermissionDenied,
+                Expected::Rejected | Expected::RejectedUnchecked => response.is_hidden_or_denied(),
+                Expected::Filtered => true,
+            };
+            let wrong = (!is_expected).then(|| format!("{label}: {code:?} {text}"));
+            wrong.or_else(|| find_leak(&label, &messages.concat(), &response.bytes, foreign))
         }));
     }
-    join_all(calls).await;
+    let failures: Vec<String> = join_all(calls).await.into_iter().flatten().collect();
+    assert!(failures.is_empty(), "{failures:#?}");
 }
 
 /// Sends the same requests for the caller's own objects. Task streams come first and removals last.
@@ -111,7 +109,7 @@ async fn try_own_stack(channel: &Channel, own: &Objects) {
         for (number, (expected, messages)) in requests(operation, own, own).into_iter().enumerate() {
             if expected == Expected::Rejected {
                 let response = raw_call::call(channel, operation, &messages, true).await;
-                if matches!(response.code, Code::PermissionDenied | Code::NotFound | Code::InvalidArgument) {
+                if response.is_hidden_or_denied() || response.code == Code::InvalidArgument {
                     failures
                         .push(format!("{operation} #{number}: {}", String::from_utf8_lossy(&response.bytes)));
                 }
@@ -143,6 +141,7 @@ fn try_docker_api(socket: &Path, foreign: &Objects) {
     assert!(routes.len() > 70, "{routes:?}");
     let now = jiff::Timestamp::now().as_second() + 1;
     let query = format!("stream=0&stdout=1&force=1&all=1&path=/data&since=1&until={now}&repo=shop-copy");
+    let mut failures = Vec::new();
     for route in routes.iter().map(|route| route.replace("{*name}", "{id}")) {
         let has_target = route.contains("{id}") && !route.starts_with("/nodes");
         let targets = if has_target { foreign.docker_targets(&route) } else { vec!["node-1".to_owned()] };
@@ -151,10 +150,12 @@ fn try_docker_api(socket: &Path, foreign: &Objects) {
         {
             let head = format!("{method} /v1.44{}?{query}", route.replace("{id}", target));
             let response = http(socket, &head, if method == "GET" { "" } else { "{}" });
-            assert!(!has_target || response[9] != b'2', "{head}: {}", String::from_utf8_lossy(&response));
-            assert_no_leak(&head, head.as_bytes(), &response, foreign);
+            let is_accepted = has_target && response[9] == b'2';
+            failures.extend(is_accepted.then(|| format!("{head}: {}", String::from_utf8_lossy(&response))));
+            failures.extend(find_leak(&head, head.as_bytes(), &response, foreign));
         }
     }
+    assert!(failures.is_empty(), "{failures:#?}");
 }
 
 fn try_docker_references(sh: &Shell) {

@@ -18,6 +18,14 @@ pub struct RawResponse {
     pub bytes: Vec<u8>,
 }
 
+impl RawResponse {
+    /// An image that is hidden in the store is then looked up in its registry, which the test cannot reach.
+    pub fn is_hidden_or_denied(&self) -> bool {
+        matches!(self.code, Code::PermissionDenied | Code::NotFound)
+            || String::from_utf8_lossy(&self.bytes).contains("is not in the cluster's image store")
+    }
+}
+
 /// With `must_respond`, the quiet period starts only after the first message.
 pub async fn call(
     channel: &Channel,

@@ -123,7 +123,7 @@ pub(super) fn show_operation(operation: &Operation) -> String {
         Operation::CancelMove(key) => format!("end the move of {}", key.volume),
         Operation::DeleteVolume { volume, .. } => format!("delete {volume}"),
         Operation::Adopt(assignment) => format!("adopt {}", name(assignment.task)),
-        Operation::CollectGarbage { images, unused_retention } => {
+        Operation::CollectGarbage { images, unused_retention, .. } => {
             let hours = unused_retention.as_secs() / 3600;
             format!("collect garbage, {} used, others kept for {hours} h", images.len())
         }
