@@ -1,21 +1,26 @@
 //! Export, import, backup and restore of volumes: chooses the node, and requests a stream from its agent.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use swarm_manager_core::api::{
-    AccessVolume, ApiError, CheckBackupAccess, GetAnyVolume, GetNode, GetSecrets, ListNodes, ListTasks,
-    ListVolumes, NodeView, PlanRestore, RecordTaskAccess, StackVolumeCounts, VolumeAccessKind, VolumeView,
-    check_backup_location,
+    AccessVolume, ApiError, CheckBackupAccess, GetAnyVolume, GetNode, GetSecrets, GetService, ListNodes,
+    ListTasks, ListVolumes, NodeView, PlanRestore, RecordTaskAccess, StackVolumeCounts, VolumeAccessKind,
+    VolumeView, WakeService, check_backup_location,
 };
 use swarm_model::{
     Availability, BackupCommand, Constraint, HostSource, ManagerMessage, NodeId, NodeState, OperatorRole,
-    Principal, Stack, TaskId, TaskStreamCall, VolumeScope,
+    Principal, Stack, TaskId, TaskState, TaskStreamCall, VolumeScope,
 };
+use tokio::time::{Instant, sleep};
 
 use super::task_access::choose_volume_writer;
 use super::{OperationError, Operations};
 
 const HOST_PATH_RESTORE_DENIED: &str = "restoring to a host path requires the admin role";
+/// Shorter than the time for which an agent waits for the other volumes of a backup group.
+const WAKE_TIMEOUT: Duration = Duration::from_secs(15);
+const WAKE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub struct VolumeStreamRequest {
@@ -160,7 +165,8 @@ impl Operations {
         }
     }
 
-    /// Returns the task that runs the pre-backup command, or `None` if no task writes to the volume.
+    /// Returns the task that runs the pre-backup command, or `None` if no task writes to the volume. Wakes the
+    /// service if it is asleep, because its backups would otherwise never get a new dump.
     async fn pre_backup_task(
         &self,
         by: Principal,
@@ -187,9 +193,21 @@ impl Operations {
                 .into());
             }
         };
-        let mut tasks =
-            self.query(&by, ListTasks { service: Some(service), node: Some(node.to_string()) }).await?;
-        tasks.retain(|view| slot.as_ref().is_none_or(|(_, slot)| view.task.slot == *slot));
+        let is_asleep = self.query(&by, GetService(service.clone())).await?.service.is_asleep();
+        if is_asleep {
+            self.command(by.clone(), WakeService(service.clone())).await?;
+        }
+        let deadline = Instant::now() + WAKE_TIMEOUT;
+        let tasks = loop {
+            let list = ListTasks { service: Some(service.clone()), node: Some(node.to_string()) };
+            let mut tasks = self.query(&by, list).await?;
+            tasks.retain(|view| slot.as_ref().is_none_or(|(_, slot)| view.task.slot == *slot));
+            let is_ready = tasks.iter().any(|it| it.task.is_live() && it.status.state == TaskState::Running);
+            if !is_asleep || is_ready || Instant::now() >= deadline {
+                break tasks;
+            }
+            sleep(WAKE_POLL_INTERVAL).await;
+        };
         let Some(task) = choose_volume_writer(&tasks) else {
             return Ok(None);
         };

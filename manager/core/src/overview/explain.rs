@@ -268,8 +268,11 @@ fn explain_stack(view: &LeaderView<'_>, overview: &ClusterOverview, stack: &Arc<
     };
     let of_service = |service: &&super::ServiceOverview| {
         let summary = &service.summary;
-        let run = format!("{} of {} running, {}", summary.running, summary.desired, summary.image_version);
-        Fact::new(&summary.name, run)
+        let state = match summary.is_asleep {
+            true => "asleep".to_owned(),
+            false => format!("{} of {} running", summary.running, summary.desired),
+        };
+        Fact::new(&summary.name, format!("{state}, {}", summary.image_version))
     };
     let message = Some(Fact::new("says", stack.status.message.clone())).filter(|fact| !fact.is_empty());
     let tasks = view.store.services().filter(|it| stack_of(&it.spec.labels) == Some(stack.name.as_str()));
@@ -306,7 +309,7 @@ fn kept_awake_suffix(view: &LeaderView<'_>, service: &Service) -> String {
 /// Describes a deployed stack by its services' current state, as its stored status covers only the deployment.
 fn deployed_stack_state(services: &[&super::ServiceOverview]) -> &'static str {
     let summaries = || services.iter().map(|service| &service.summary);
-    if summaries().any(|it| it.job_status.is_empty() && it.running < it.desired) {
+    if summaries().any(|it| it.job_status.is_empty() && it.running < it.desired && !it.has_completed()) {
         "deployed, but not all tasks are running"
     } else if services.iter().any(|service| service.has_problem) {
         "deployed, but has a problem"

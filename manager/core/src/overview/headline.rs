@@ -91,8 +91,9 @@ fn describe_services(overview: &ClusterOverview) -> String {
         .services
         .iter()
         .filter(|it| is_healthy(it) && !it.summary.is_stopped && !it.summary.is_asleep)
+        .filter(|it| !it.summary.has_completed())
         .count()
-        - moving;
+        .saturating_sub(moving);
     let changing = match moving {
         0 => String::new(),
         1 => ", one is starting or updating".to_owned(),

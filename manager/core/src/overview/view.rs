@@ -146,6 +146,13 @@ pub struct ServiceSummary {
 
 impl ServiceSummary {
     pub const MAX_SLOTS: usize = 40;
+
+    /// Whether the service is not a job and all its tasks have completed, like those of a migration.
+    pub(super) fn has_completed(&self) -> bool {
+        self.job_status.is_empty()
+            && !self.slots.is_empty()
+            && self.slots.iter().all(|(_, state)| *state == SlotState::Completed)
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

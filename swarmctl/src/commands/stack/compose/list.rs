@@ -83,6 +83,7 @@ fn image_row(task: &v1::Task, stored: &[v1::Image], format: &Format) -> Row {
 #[derive(Default)]
 struct ProjectSummary<'a> {
     running_replicas: usize,
+    asleep_replicas: usize,
     exited_replicas: usize,
     created_replicas: usize,
     file: &'a str,
@@ -102,10 +103,14 @@ pub async fn list_projects(client: &Client, args: &ComposeLsArgs) -> Result<()> 
         if let Some((_host, file)) = spec.labels.get(Stack::ORIGIN_LABEL).and_then(|it| it.split_once(':')) {
             summary.file = file;
         }
+        if service.asleep {
+            summary.asleep_replicas += service.desired_tasks as usize;
+            continue;
+        }
         let replicas = slots.get(service.id.as_str()).into_iter().flat_map(BTreeMap::values);
         replicas.for_each(|it| summary.add_replica(it));
     }
-    projects.retain(|_, summary| args.all || summary.running_replicas > 0);
+    projects.retain(|_, summary| args.all || summary.running_replicas + summary.asleep_replicas > 0);
     let rows = projects.iter().map(|(name, summary)| summary.row(name)).collect();
     let rows = filter(rows, &args.filter, &[("name", "Name", ANY_VALUE)])?;
     if args.quiet {
@@ -129,6 +134,7 @@ impl ProjectSummary<'_> {
 
     fn row(&self, name: &str) -> Row {
         let states = [
+            ("asleep", self.asleep_replicas),
             ("created", self.created_replicas),
             ("exited", self.exited_replicas),
             ("running", self.running_replicas),
