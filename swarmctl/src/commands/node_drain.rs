@@ -64,8 +64,15 @@ pub fn is_live(task: &v1::Task) -> bool {
     task.desired() <= v1::DesiredState::Running && !task::has_ended(task)
 }
 
-/// Returns the names of the live tasks that can run only on the node, because it has their data.
+/// Returns the names of the live tasks that can run only on the node, because it has their data. The
+/// replicas of asleep services count as live, because a request may wake them at any time.
 pub fn tasks_with_data(services: &[v1::Service], tasks: &[v1::Task], node_id: &str) -> Vec<String> {
+    let mut names = BTreeSet::new();
+    for service in services.iter().filter(|it| it.asleep) {
+        let Some(spec) = &service.spec else { continue };
+        let owners = service.data.iter().filter(|owner| owner.node_id == node_id);
+        names.extend(owners.map(|owner| format!("{}.{}", spec.name, owner.slot)));
+    }
     let services: BTreeMap<&str, &v1::Service> = services.iter().map(|it| (it.id.as_str(), it)).collect();
     let name = |task: &v1::Task| {
         let service = services.get(task.service_id.as_str())?;
@@ -80,7 +87,7 @@ pub fn tasks_with_data(services: &[v1::Service], tasks: &[v1::Task], node_id: &s
             }
         }
     };
-    let names: BTreeSet<String> = tasks.iter().filter(|task| is_live(task)).filter_map(name).collect();
+    names.extend(tasks.iter().filter(|task| is_live(task)).filter_map(name));
     names.into_iter().collect()
 }
 

@@ -7,7 +7,7 @@
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use swarm_model::{NodeId, ObjectKind, ServiceId, Timestamp};
+use swarm_model::{Availability, NodeId, ObjectKind, ServiceId, Timestamp};
 
 use super::recent_changes::RecentChanges;
 use super::service::{ServiceDiagnosis, SlotProblem};
@@ -65,6 +65,9 @@ impl ProblemSet {
         let affected: Vec<&ServiceDiagnosis> = affected.collect();
         for diagnosis in &affected {
             problems.add_service(diagnosis, view, changes);
+        }
+        for diagnosis in services.values().filter(|it| it.service.is_asleep()) {
+            problems.add_blocked_wake(diagnosis, view, changes);
         }
         for problem in faults::fault_problems(view, node_overviews, now) {
             problems.push(problem);
@@ -255,7 +258,31 @@ impl ProblemSet {
         true
     }
 
+    /// Reports an asleep service that could not start, because its data is on a drained or paused node.
+    fn add_blocked_wake(
+        &mut self,
+        diagnosis: &ServiceDiagnosis,
+        view: &LeaderView<'_>,
+        changes: &RecentChanges<'_>,
+    ) {
+        let service = &diagnosis.service;
+        let inactive = (1..=service.replicas())
+            .filter_map(|slot| view.store.node(view.store.data_node(service, service.revision, slot)?))
+            .find(|node| matches!(node.spec.availability, Availability::Drain | Availability::Pause));
+        let Some(node) = inactive else { return };
+        let index = *self.by_inactive_node.entry(node.id).or_insert(self.list.len());
+        if index == self.list.len() {
+            self.list.push(nodes::availability_problem(view, node, changes, node.updated_at));
+        }
+        let cause = format!("{} is asleep and cannot wake: its data is on this node", service.spec.name);
+        self.add_cause(index, diagnosis, &cause);
+    }
+
     fn add_symptom(&mut self, index: usize, diagnosis: &ServiceDiagnosis, slot_problem: &SlotProblem) {
+        self.add_cause(index, diagnosis, &slot_problem.describe_cause(&diagnosis.service));
+    }
+
+    fn add_cause(&mut self, index: usize, diagnosis: &ServiceDiagnosis, cause: &str) {
         self.add_affected(index, diagnosis.subject());
         self.by_service.entry(diagnosis.summarize_service.name.clone()).or_insert(index);
         let count = self.sentence_counts.entry(index).or_default();
@@ -265,7 +292,7 @@ impl ProblemSet {
             if !problem.cause.is_empty() {
                 problem.cause.push_str("; ");
             }
-            problem.cause.push_str(&slot_problem.describe_cause(&diagnosis.service));
+            problem.cause.push_str(cause);
         }
     }
 

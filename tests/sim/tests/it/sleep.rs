@@ -309,3 +309,17 @@ fn a_drain_wakes_nothing_and_the_service_wakes_with_its_moved_data() {
     world.wait_running(APP, 1);
     assert!((&world.hosts(APP) | &world.hosts(DB)).is_disjoint(&BTreeSet::from([node])));
 }
+
+#[test]
+fn status_reports_an_asleep_service_whose_data_is_on_an_inactive_node() {
+    let mut world = sleeping_shop(9);
+    let node = world.tasks(DB)[0].task.node.unwrap();
+    for availability in [Availability::Drain, Availability::Pause, Availability::Active] {
+        world.set_availability(node, availability);
+        idle(&mut world, 5);
+        let causes: Vec<String> = overview(&mut world).problems.iter().map(|it| it.cause.clone()).collect();
+        let expected = (availability != Availability::Active)
+            .then_some("shop_db is asleep and cannot wake: its data is on this node");
+        assert_eq!(causes, Vec::from_iter(expected));
+    }
+}
