@@ -137,8 +137,16 @@ impl World {
             ObjectKind::Node => {
                 let mut closed =
                     committed.nodes.values().filter(|it| it.spec.availability != Availability::Active);
+                let cannot_wake = |service: &String| {
+                    let mut asleep = committed.services.values().filter(|it| it.is_asleep());
+                    asleep.any(|it| {
+                        it.id.to_string() == *service
+                            && (it.spec.keeps_data()
+                                || it.spec.task.container.mounts.iter().any(|it| it.holds_data()))
+                    })
+                };
                 closed.any(|it| it.id.to_string() == *id)
-                    && problem.affected.iter().any(|it| is_degraded(&it.id))
+                    && problem.affected.iter().any(|it| is_degraded(&it.id) || cannot_wake(&it.id))
             }
             ObjectKind::Cluster => {
                 problem.is_warning && self.managers.iter().filter(|it| it.is_member).count() == 2
