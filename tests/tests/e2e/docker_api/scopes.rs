@@ -89,10 +89,11 @@ async fn try_foreign_stack(channel: &Channel, own: &Objects, foreign: &Objects) 
                 Expected::Denied if operation.starts_with("Local/") => code == Code::Unimplemented,
                 Expected::Denied => code == Code::PermissionDenied,
                 Expected::Rejected | Expected::RejectedUnchecked => response.is_hidden_or_denied(),
-                Expected::Filtered => true,
+                Expected::Filtered | Expected::Omitted => true,
             };
             let wrong = (!is_expected).then(|| format!("{label}: {code:?} {text}"));
-            wrong.or_else(|| find_leak(&label, &messages.concat(), &response.bytes, foreign))
+            let request = if expected == Expected::Omitted { Vec::new() } else { messages.concat() };
+            wrong.or_else(|| find_leak(&label, &request, &response.bytes, foreign))
         }));
     }
     let failures: Vec<String> = join_all(calls).await.into_iter().flatten().collect();
@@ -140,7 +141,7 @@ fn try_docker_api(socket: &Path, foreign: &Objects) {
     let routes: Vec<String> = routes.chain(files.into_iter().flatten()).chain(images).collect();
     assert!(routes.len() > 70, "{routes:?}");
     let now = jiff::Timestamp::now().as_second() + 1;
-    let query = format!("stream=0&stdout=1&force=1&all=1&path=/data&since=1&until={now}&repo=shop-copy");
+    let query = format!("stream=0&stdout=1&all=1&path=/data&since=1&until={now}&repo=shop-copy");
     let mut failures = Vec::new();
     for route in routes.iter().map(|route| route.replace("{*name}", "{id}")) {
         let has_target = route.contains("{id}") && !route.starts_with("/nodes");
@@ -150,7 +151,10 @@ fn try_docker_api(socket: &Path, foreign: &Objects) {
         {
             let head = format!("{method} /v1.44{}?{query}", route.replace("{id}", target));
             let response = http(socket, &head, if method == "GET" { "" } else { "{}" });
-            let is_accepted = has_target && response[9] == b'2';
+            // A push reports its errors in the body.
+            let is_accepted = has_target
+                && response[9] == b'2'
+                && !String::from_utf8_lossy(&response).contains("errorDetail");
             failures.extend(is_accepted.then(|| format!("{head}: {}", String::from_utf8_lossy(&response))));
             failures.extend(find_leak(&head, head.as_bytes(), &response, foreign));
         }

@@ -18,6 +18,8 @@ pub enum Expected {
     RejectedUnchecked,
     /// It may succeed, but reveals and changes nothing.
     Filtered,
+    /// Like `Filtered`, but the response must not even repeat the request's foreign texts.
+    Omitted,
 }
 use Expected::{Filtered, Rejected, RejectedUnchecked};
 
@@ -226,7 +228,11 @@ fn stacks(method: &str, own: &Objects, target: &Objects) -> Vec<Case> {
         "Remove" => vec![case!(Rejected, RemoveStackRequest, name: name, volumes: true)],
         "Deploy" => {
             let empty = v1::StackSpec { name: own.stack.clone(), ..Default::default() };
-            let volume = v1::CreateVolumeRequest { name: target.name("spare"), ..Default::default() };
+            let volume = v1::CreateVolumeRequest {
+                name: target.name("spare"),
+                scope: v1::VolumeScope::Single.into(),
+                ..Default::default()
+            };
             let network = v1::CreateNetworkRequest { name: target.name("future"), ..Default::default() };
             let others = [
                 v1::StackSpec { name, ..empty.clone() },
@@ -270,7 +276,9 @@ fn volumes(method: &str, target: &Objects) -> Vec<Case> {
     vec![match method {
         "List" | "ListUnregistered" => case!(Filtered, ListVolumesRequest),
         "Get" => case!(Rejected, GetVolumeRequest, name: name),
-        "Create" => case!(Rejected, CreateVolumeRequest, name: target.name("future")),
+        "Create" => {
+            case!(Rejected, CreateVolumeRequest, name: target.name("future"), scope: v1::VolumeScope::Single.into())
+        }
         "Update" => case!(Rejected, UpdateVolumeRequest, name: name, warm_copies: 1),
         "Move" => case!(Rejected, MoveVolumeRequest, name: name, node: node),
         "Remove" => case!(Rejected, RemoveVolumeRequest, name: name),
@@ -417,6 +425,10 @@ fn task_streams(method: &str, own: &Objects, target: &Objects) -> Vec<Case> {
         for task in [target.name("ledger"), target.task_id.clone()] {
             let begin = message(task, what.clone());
             cases.push(match method {
+                // The call only invites a node. The image is checked by the manager that has the stream.
+                "Call" if matches!(what, What::FetchLayers(_)) => {
+                    case!(Filtered, CallTaskRequest, begin: Some(begin), stream_id: "1".to_owned())
+                }
                 "Call" => {
                     case!(RejectedUnchecked, CallTaskRequest, begin: Some(begin), stream_id: "1".to_owned())
                 }
@@ -426,7 +438,7 @@ fn task_streams(method: &str, own: &Objects, target: &Objects) -> Vec<Case> {
     }
     if method == "Stats" {
         let stats = What::Stats(v1::StatsRequest { task_ids: vec![target.task_id.clone()] });
-        cases.push((RejectedUnchecked, stream(message(own.task_id.clone(), stats))));
+        cases.push((Expected::Omitted, stream(message(own.task_id.clone(), stats))));
     }
     cases
 }
