@@ -30,7 +30,19 @@ pub async fn check_origin(
     });
     let host = rustix::system::uname();
     let local_origin = format!("{}:{}", host.nodename().to_string_lossy(), project.file);
+    // A stack that a runner deployed under its host name keeps that origin.
+    let in_repository = repository_origin(&project.file, |name| std::env::var(name).ok());
+    let local_origin = in_repository.filter(|_| origin != Some(&local_origin)).unwrap_or(local_origin);
     check(&project.project_name, project.has_explicit_name, origin, local_origin)
+}
+
+/// Returns `REPOSITORY:FILE` in a job of GitHub Actions or GitLab, where the host and the directory change between runs.
+fn repository_origin(file: &str, variable: impl Fn(&str) -> Option<String>) -> Option<String> {
+    let providers = [("GITHUB_REPOSITORY", "GITHUB_WORKSPACE"), ("CI_PROJECT_PATH", "CI_PROJECT_DIR")];
+    providers.into_iter().find_map(|(repository, checkout)| {
+        let file = std::path::Path::new(file).strip_prefix(variable(checkout)?).ok()?;
+        Some(format!("{}:{}", variable(repository)?, file.display()))
+    })
 }
 
 fn check(name: &str, is_named: bool, origin: Option<&String>, local_origin: String) -> Result<String> {
@@ -57,6 +69,19 @@ fn check(name: &str, is_named: bool, origin: Option<&String>, local_origin: Stri
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_ci_job_is_identified_by_its_repository() {
+        let gitlab = |name: &str| match name {
+            "CI_PROJECT_PATH" => Some("acme/shop".to_owned()),
+            "CI_PROJECT_DIR" => Some("/builds/7/shop".to_owned()),
+            _ => None,
+        };
+        let origin = repository_origin("/builds/7/shop/docker/compose.yaml", gitlab);
+        assert_eq!(origin.as_deref(), Some("acme/shop:docker/compose.yaml"));
+        assert_eq!(repository_origin("/srv/compose.yaml", gitlab), None);
+        assert_eq!(repository_origin("/srv/compose.yaml", |_| None), None);
+    }
 
     #[test]
     fn projects_in_directories_with_the_same_name_are_not_merged() {
