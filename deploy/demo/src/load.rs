@@ -102,8 +102,16 @@ pub fn request(target: SocketAddr) -> std::io::Result<String> {
     request_within(target, TIMEOUT)
 }
 
+/// Like [`request`], with `timeout` for both the connection and the response.
+pub fn request_with_timeout(target: SocketAddr, timeout: Duration) -> std::io::Result<String> {
+    send_request(TcpStream::connect_timeout(&target, timeout)?, timeout)
+}
+
 fn request_within(target: SocketAddr, response_timeout: Duration) -> std::io::Result<String> {
-    let mut stream = TcpStream::connect_timeout(&target, TIMEOUT)?;
+    send_request(TcpStream::connect_timeout(&target, TIMEOUT)?, response_timeout)
+}
+
+fn send_request(mut stream: TcpStream, response_timeout: Duration) -> std::io::Result<String> {
     stream.set_read_timeout(Some(response_timeout))?;
     stream.set_write_timeout(Some(TIMEOUT))?;
     stream.write_all(b"GET / HTTP/1.1\r\nHost: demo\r\nConnection: close\r\n\r\n")?;

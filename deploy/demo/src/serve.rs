@@ -3,6 +3,7 @@
 //!
 //! For tests, `/sleep/MS` delays its response, and `FAIL_PERCENT` makes that share of requests fail, except `/health`.
 //! With `DATABASE=HOST:PORT`, each request resolves that name and succeeds only if a request to it does.
+//! `DATABASE_TIMEOUT` sets the timeout of that request, in seconds.
 
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream, ToSocketAddrs, UdpSocket};
@@ -144,7 +145,12 @@ fn serve_connection(stream: &TcpStream) -> std::io::Result<()> {
 fn is_database_down() -> bool {
     let Ok(database) = std::env::var("DATABASE") else { return false };
     let address = database.to_socket_addrs().and_then(|mut all| all.next().ok_or(ErrorKind::NotFound.into()));
-    address.and_then(crate::load::request).inspect_err(|error| eprintln!("{database}: {error}")).is_err()
+    let seconds: Option<u64> = std::env::var("DATABASE_TIMEOUT").ok().and_then(|text| text.parse().ok());
+    let request = |address: SocketAddr| match seconds {
+        Some(seconds) => crate::load::request_with_timeout(address, Duration::from_secs(seconds)),
+        None => crate::load::request(address),
+    };
+    address.and_then(request).inspect_err(|error| eprintln!("{database}: {error}")).is_err()
 }
 
 /// Whether this request is among the `FAIL_PERCENT` that fail. Failures are spread evenly over the requests.

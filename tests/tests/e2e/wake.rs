@@ -11,7 +11,7 @@ const COMPOSE_FILE: &str = "services:
     image: app:1
     command: [/swarm-demo, serve]
     stop_signal: KILL
-    environment: {DATABASE: 'db:80'}
+    environment: {DATABASE: 'db:80', DATABASE_TIMEOUT: '60'}
     depends_on: {db: {condition: service_healthy}}
     x-swarm:
       sleep: 1s
@@ -40,14 +40,15 @@ fn a_burst_wakes_a_service_and_its_database_once() {
     poll_until("no shim is left", || cluster.processes(1), |pids| pids.len() == 1);
     cluster.wait_text(1, "status", 0, "Asleep: app_db, app_web.");
 
-    // This request stays open, so the stack does not sleep again during the checks.
-    let mut open_request = TcpStream::connect(cluster.endpoint(1, 80)).unwrap();
-    open_request.write_all(b"GET /sleep/60000 HTTP/1.1\r\nHost: app.test\r\n\r\n").unwrap();
+    // The proxy handles these pipelined requests in turn, so the stack does not sleep again during the checks. A single
+    // long request would end at the route's timeout.
+    let mut open_requests = TcpStream::connect(cluster.endpoint(1, 80)).unwrap();
+    open_requests.write_all(&b"GET /sleep/2000 HTTP/1.1\r\nHost: app.test\r\n\r\n".repeat(150)).unwrap();
     assert_eq!(request_burst(cluster.address(1), "app.test", 200), Vec::<String>::new());
     assert_eq!(SERVICES.map(|service| cluster.tasks(service).len()), [2, 2]);
     let db = cluster.wait_running("app_db", 1).remove(0).id;
     assert_eq!(cluster.ctl_ok(&["exec", &db, "cat", "/data/starts"]), "started\nstarted\n");
     cluster.wait_output(1, "status", |output| output.code == 0);
-    drop(open_request);
+    drop(open_requests);
     cluster.finish();
 }

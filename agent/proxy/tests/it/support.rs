@@ -254,10 +254,15 @@ pub async fn echo_backend(revision: u8) -> Backend {
     backend
 }
 
+/// Accepts the next request. While a service wakes, the proxy closes a connection unused if it was slow to open.
 pub async fn accept(listener: &TcpListener) -> (TcpStream, String) {
-    let mut stream = with_timeout(listener.accept()).await.unwrap().0;
-    let head = read_head(&mut stream).await;
-    (stream, head)
+    loop {
+        let mut stream = with_timeout(listener.accept()).await.unwrap().0;
+        if with_timeout(stream.peek(&mut [0])).await.is_ok_and(|length| length > 0) {
+            let head = read_head(&mut stream).await;
+            return (stream, head);
+        }
+    }
 }
 
 pub async fn send(stream: &mut TcpStream, text: &str) {

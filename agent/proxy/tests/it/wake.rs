@@ -62,7 +62,7 @@ async fn uploads_websockets_and_http2_are_held_and_are_no_errors() {
     let mut sender = proxy.open_http2().await;
     let (patch, mut upload) = sender.send_request(request, false).unwrap();
     upload.send_data(Bytes::from_static(b"hi"), true).unwrap();
-    proxy.wait_for_traffic(|it| it.concurrency_millis > 4_900).await;
+    proxy.wait_for_traffic(|it| it.concurrency_millis == 5_000).await;
     drop(leaving);
     proxy.wait_for_counts(0, [0, 0, 0, 1, 0]).await;
     assert_eq!((proxy.held, proxy.proxy_errors), (0, 0));

@@ -23,12 +23,14 @@ use tonic::transport::Channel;
 
 use super::{Shell, start};
 use crate::operators::token;
+use raw_call::Wait;
 use requests::{Expected, Objects, requests};
 
 const SCOPE: [&str; 4] = ["--stack", "shop", "--route-host", "*.shop.test"];
 const LAPTOP: &str = "env -u SWARM_HOST -u DOCKER_HOST swarmctl --context team";
 
-/// Each object has a word of its own, so that one name in a request does not excuse another in the response.
+/// Each object has a word of its own, so that one name in a request does not excuse another in the response. The
+/// foreign stack's name is long enough not to occur in a random ID.
 const COMPOSE: &str = r#"
 services:
   ledger:
@@ -80,8 +82,12 @@ async fn try_foreign_stack(channel: &Channel, own: &Objects, foreign: &Objects) 
         };
         calls.extend(cases.into_iter().enumerate().map(async |(number, (expected, messages))| {
             let label = format!("{} #{number}", *operation);
-            let response =
-                raw_call::call(channel, operation, &messages, expected != Expected::Filtered).await;
+            let wait = match expected {
+                Expected::Denied | Expected::Rejected | Expected::RejectedUnchecked => Wait::End,
+                Expected::Omitted => Wait::FirstMessage,
+                Expected::Filtered => Wait::Headers,
+            };
+            let response = raw_call::call(channel, operation, &messages, wait).await;
             let code = response.code;
             let text = String::from_utf8_lossy(&response.bytes);
             let is_expected = match expected {
@@ -100,16 +106,20 @@ async fn try_foreign_stack(channel: &Channel, own: &Objects, foreign: &Objects) 
     assert!(failures.is_empty(), "{failures:#?}");
 }
 
-/// Sends the same requests for the caller's own objects. Task streams come first and removals last.
+/// Sends the same requests for the caller's own objects. Task streams come first and removals last. The service
+/// and its stack are the very last, because their other objects disappear some time after them.
 async fn try_own_stack(channel: &Channel, own: &Objects) {
     let mut limited: Vec<&str> =
         PERMISSIONS.iter().filter(|it| it.3 == Scoping::Limited).map(|it| it.0).collect();
-    limited.sort_by_key(|operation| (operation.ends_with("/Remove"), !operation.starts_with("Task")));
+    limited.sort_by_key(|operation| {
+        let last = ["Services/Remove", "Stacks/Remove"].iter().position(|it| it == operation);
+        (last, operation.ends_with("/Remove"), !operation.starts_with("Task"))
+    });
     let mut failures = Vec::new();
     for operation in limited {
         for (number, (expected, messages)) in requests(operation, own, own).into_iter().enumerate() {
             if expected == Expected::Rejected {
-                let response = raw_call::call(channel, operation, &messages, true).await;
+                let response = raw_call::call(channel, operation, &messages, Wait::FirstMessage).await;
                 if response.is_hidden_or_denied() || response.code == Code::InvalidArgument {
                     failures
                         .push(format!("{operation} #{number}: {}", String::from_utf8_lossy(&response.bytes)));
@@ -166,13 +176,14 @@ fn try_docker_references(sh: &Shell) {
     let docker = "docker -H unix://$PWD/team.sock";
     let run = format!("{docker} run --rm --name shop_probe");
     sh.check(&format!("{run} -v shop_vault:/v --network shop_wires shop-teller echo own"), "own");
-    for options in ["-v bank_vault:/v", "--network bank_wires", "--volumes-from bank_ledger.1"] {
+    for options in ["-v banking_vault:/v", "--network banking_wires", "--volumes-from banking_ledger.1"] {
         sh.run(&format!("{run} {options} shop-teller true")).expect_err(options);
     }
-    sh.run(&format!("{run} bank-teller true")).expect_err("a foreign image");
-    sh.run(&format!("{docker} commit bank_ledger.1 shop-copy")).expect_err("a foreign container");
-    sh.run(&format!("{docker} save bank-teller > saved.tar")).expect_err("a foreign image");
-    sh.run(&format!("{docker} network connect shop_wires bank_ledger.1")).expect_err("a foreign container");
+    sh.run(&format!("{run} banking-teller true")).expect_err("a foreign image");
+    sh.run(&format!("{docker} commit banking_ledger.1 shop-copy")).expect_err("a foreign container");
+    sh.run(&format!("{docker} save banking-teller > saved.tar")).expect_err("a foreign image");
+    sh.run(&format!("{docker} network connect shop_wires banking_ledger.1"))
+        .expect_err("a foreign container");
 }
 
 #[test]
@@ -181,14 +192,17 @@ fn a_scoped_deployer_can_neither_read_nor_change_a_foreign_stack() {
     let scope = [&SCOPE[..], &["--image", "busybox"]].concat();
     let [laptop_token, api_token] = ["team", "api"].map(|name| token(&cluster, name, "deployer", &scope));
     sh.ok(&format!("swarmctl context create team --manager {} --token {laptop_token}", cluster.address(1)));
-    deploy(&sh, "swarmctl", "bank");
+    deploy(&sh, "swarmctl", "banking");
     deploy(&sh, LAPTOP, "shop");
+    for service in ["banking_ledger", "shop_ledger"] {
+        cluster.wait_running(service, 1);
+    }
     // Unused objects, for the operations that prune.
-    sh.ok("swarmctl volume create bank_spare; swarmctl network create bank_spare; swarmctl image tag bank-teller bank-spare");
+    sh.ok("swarmctl volume create banking_spare; swarmctl network create banking_spare; swarmctl image tag banking-teller banking-spare");
 
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let admin = runtime.block_on(cluster.channel(1));
-    let [own, foreign] = ["shop", "bank"].map(|stack| runtime.block_on(Objects::read(&admin, stack)));
+    let [own, foreign] = ["shop", "banking"].map(|stack| runtime.block_on(Objects::read(&admin, stack)));
 
     let channel = runtime.block_on(connect(&cluster, &api_token));
     runtime.block_on(try_foreign_stack(&channel, &own, &foreign));
@@ -199,10 +213,10 @@ fn a_scoped_deployer_can_neither_read_nor_change_a_foreign_stack() {
     signal(&server.0, Signal::INT);
     assert!(server.0.wait_bounded().unwrap().success());
 
-    for event in sh.ok("swarmctl events --format json").lines().filter(|it| it.contains("bank")) {
+    for event in sh.ok("swarmctl events --format json").lines().filter(|it| it.contains("banking")) {
         assert!(!event.contains("\"team\"") && !event.contains("\"api\""), "{event}");
     }
-    assert_eq!(runtime.block_on(Objects::read(&admin, "bank")), foreign);
+    assert_eq!(runtime.block_on(Objects::read(&admin, "banking")), foreign);
     runtime.block_on(try_own_stack(&channel, &own));
     let mut services = v1::services_client::ServicesClient::new(admin);
     runtime.block_on(services.get(v1::GetServiceRequest { service: foreign.service_id })).unwrap();

@@ -26,13 +26,16 @@ impl RawResponse {
     }
 }
 
-/// With `must_respond`, the quiet period starts only after the first message.
-pub async fn call(
-    channel: &Channel,
-    operation: &str,
-    messages: &[Vec<u8>],
-    must_respond: bool,
-) -> RawResponse {
+/// What a call waits for before its quiet period starts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Wait {
+    Headers,
+    FirstMessage,
+    /// There is no quiet period, so an error that follows progress messages is never missed.
+    End,
+}
+
+pub async fn call(channel: &Channel, operation: &str, messages: &[Vec<u8>], wait: Wait) -> RawResponse {
     let mut bytes = Vec::new();
     let exchange = async {
         let mut client = tonic::client::Grpc::new(channel.clone());
@@ -43,13 +46,13 @@ pub async fn call(
         let held = stream::pending().take(usize::from(is_held_open));
         let request = Request::new(stream::iter(messages.to_vec()).chain(held));
         let mut responses = client.streaming(request, path, RawCodec).await?.into_inner();
-        let mut timeout = if must_respond { RESPONSE_TIMEOUT } else { QUIET_PERIOD };
+        let mut timeout = if wait == Wait::Headers { QUIET_PERIOD } else { RESPONSE_TIMEOUT };
         let mut stop_at = tokio::time::Instant::now() + timeout;
         while let Ok(message) = tokio::time::timeout_at(stop_at, responses.message()).await {
             let Some(message) = message? else { break };
             bytes.extend(message);
             // The limit is set once, because some streams never pause.
-            if std::mem::take(&mut timeout) > QUIET_PERIOD {
+            if wait != Wait::End && std::mem::take(&mut timeout) > QUIET_PERIOD {
                 stop_at = tokio::time::Instant::now() + QUIET_PERIOD;
             }
         }
