@@ -21,6 +21,7 @@ pub use crate::store::{EventQuery, QueryStart, StateCapture};
 pub use crate::views::*;
 
 #[derive(Debug, Clone)]
+#[expect(clippy::large_enum_variant, reason = "queued briefly and never stored")]
 pub enum Request {
     Command(AnyCommand),
     Query {

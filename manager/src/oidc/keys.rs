@@ -29,12 +29,13 @@ pub(super) const REFRESH_AGE: Duration = Duration::from_secs(5 * 60);
 pub(super) const MAX_AGE: Duration = Duration::from_secs(60 * 60);
 
 type Key = RsaPublicKeyComponents<Vec<u8>>;
+type UrlAndCa = (String, String);
 
 /// The keys of the issuers that were used within [`MAX_AGE`]. Times are durations since the Unix epoch.
 #[derive(Clone)]
 pub struct IssuerKeys {
     /// The key is the issuer's URL and CA, so that one rule's CA never supplies keys for another rule.
-    issuers: Arc<Mutex<BTreeMap<(String, String), Arc<Issuer>>>>,
+    issuers: Arc<Mutex<BTreeMap<UrlAndCa, Arc<Issuer>>>>,
     timeout: Duration,
 }
 

@@ -71,7 +71,7 @@ pub struct SetScopeArgs {
 
 #[derive(Debug, Args)]
 pub struct ScopeArgs {
-    /// Limit access to the stacks that match, e.g. 'shop-pr-*'; repeatable [default: the whole cluster]
+    /// Limit access to the stacks that match, e.g. 'shop-pr-*'; repeatable. Without it, a new account has no scope
     #[arg(long = "stack", value_name = "PATTERN")]
     stacks: Vec<String>,
     /// With --stack, allow routes for the hosts that match, e.g. '*.shop.example.com'; repeatable [default: none]

@@ -57,6 +57,7 @@ pub struct VolumeContent {
 
 /// A delayed result of an operation.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "most values are events")]
 pub enum Deferred {
     /// An event for the agent process that requested the operation.
     Notify(Event),

@@ -17,6 +17,7 @@ pub enum ToManager {
 }
 
 #[derive(Debug, Clone)]
+#[expect(clippy::large_enum_variant, reason = "most values are messages")]
 pub enum ToAgent {
     Message(ManagerMessage),
     Closed(agent::CloseReason),

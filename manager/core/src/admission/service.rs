@@ -39,15 +39,13 @@ impl Command for CreateService {
         admission.require_cluster()?;
         let id = ServiceId(request_id.unwrap_or_else(|| (admission.random_id)()));
         if let Some(known) = admission.store.service_record(id) {
-            return if known.service.spec.name == spec.name && !known.removed {
-                Ok(AdmissionDecision::AlreadyDone(CommandSubject::Service(id)))
-            } else {
-                Err(ApiError::FailedPrecondition(format!(
-                    "cannot create the service: request ID {id} was already used for service {:?}; use \
-                     a new ID",
-                    known.service.spec.name
-                )))
-            };
+            let name = &known.service.spec.name;
+            if *name == spec.name && !known.removed {
+                return Ok(AdmissionDecision::AlreadyDone(CommandSubject::Service(id)));
+            }
+            return Err(ApiError::FailedPrecondition(format!(
+                "cannot create the service: request ID {id} was already used for service {name:?}; use a new ID"
+            )));
         }
         if admission.store.is_retired_service_id(id) {
             return Err(ApiError::FailedPrecondition(format!(

@@ -59,13 +59,22 @@ fn world_with_shop() -> TestWorld {
 /// Returns the names of all objects in the cluster.
 fn names(world: &mut TestWorld) -> Vec<String> {
     let mut names = Vec::new();
-    names.extend(world.query(ListStacks).unwrap().iter().map(|it| it.stack.name.clone()));
-    names.extend(world.query(ListServices).unwrap().iter().map(|it| it.service.spec.name.clone()));
-    names.extend(world.query(ListVolumes).unwrap().iter().map(|it| it.volume.name.clone()));
-    names.extend(world.query(ListNetworks).unwrap().iter().map(|it| it.network.spec.name.clone()));
-    names.extend(world.query(ListImages).unwrap().iter().map(|it| it.name.clone()));
+    names
+        .extend(world.query(ListStacks).expect("the leader responds").iter().map(|it| it.stack.name.clone()));
+    names.extend(
+        world.query(ListServices).expect("the leader responds").iter().map(|it| it.service.spec.name.clone()),
+    );
+    names.extend(
+        world.query(ListVolumes).expect("the leader responds").iter().map(|it| it.volume.name.clone()),
+    );
+    names.extend(
+        world.query(ListNetworks).expect("the leader responds").iter().map(|it| it.network.spec.name.clone()),
+    );
+    names.extend(world.query(ListImages).expect("the leader responds").iter().map(|it| it.name.clone()));
     for kind in [FileKind::Secret, FileKind::Config] {
-        names.extend(world.query(ListFiles(kind)).unwrap().iter().map(|it| it.file.name.clone()));
+        names.extend(
+            world.query(ListFiles(kind)).expect("the leader responds").iter().map(|it| it.file.name.clone()),
+        );
     }
     names.sort();
     names
@@ -83,7 +92,7 @@ fn put_image(world: &mut TestWorld, stack: &str) {
         is_private: false,
         stack: Some(stack.to_owned()),
     };
-    world.command(PutImage(image)).unwrap();
+    world.command(PutImage(image)).expect("the leader responds");
 }
 
 #[test]

@@ -82,11 +82,8 @@ async fn try_foreign_stack(channel: &Channel, own: &Objects, foreign: &Objects) 
         };
         calls.extend(cases.into_iter().enumerate().map(async |(number, (expected, messages))| {
             let label = format!("{} #{number}", *operation);
-            let wait = match expected {
-                Expected::Denied | Expected::Rejected | Expected::RejectedUnchecked => Wait::End,
-                Expected::Omitted => Wait::FirstMessage,
-                Expected::Filtered => Wait::Headers,
-            };
+            let is_endless = expected == Expected::Omitted || operation.ends_with("/Watch");
+            let wait = if is_endless { Wait::FirstMessage } else { Wait::End };
             let response = raw_call::call(channel, operation, &messages, wait).await;
             let code = response.code;
             let text = String::from_utf8_lossy(&response.bytes);

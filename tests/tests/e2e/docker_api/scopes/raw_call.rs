@@ -29,7 +29,6 @@ impl RawResponse {
 /// What a call waits for before its quiet period starts.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Wait {
-    Headers,
     FirstMessage,
     /// There is no quiet period, so an error that follows progress messages is never missed.
     End,
@@ -46,7 +45,7 @@ pub async fn call(channel: &Channel, operation: &str, messages: &[Vec<u8>], wait
         let held = stream::pending().take(usize::from(is_held_open));
         let request = Request::new(stream::iter(messages.to_vec()).chain(held));
         let mut responses = client.streaming(request, path, RawCodec).await?.into_inner();
-        let mut timeout = if wait == Wait::Headers { QUIET_PERIOD } else { RESPONSE_TIMEOUT };
+        let mut timeout = RESPONSE_TIMEOUT;
         let mut stop_at = tokio::time::Instant::now() + timeout;
         while let Ok(message) = tokio::time::timeout_at(stop_at, responses.message()).await {
             let Some(message) = message? else { break };

@@ -336,7 +336,9 @@ fn images(method: &str, own: &Objects, target: &Objects) -> Vec<Case> {
     }
 }
 
-fn task_streams(method: &str, own: &Objects, target: &Objects) -> Vec<Case> {
+/// Returns each kind of task stream, with the operation that carries it.
+#[expect(clippy::too_many_lines, reason = "a table")]
+fn stream_requests(own: &Objects, target: &Objects) -> Vec<(&'static str, Expected, What)> {
     let (name, node) = (|| target.name("vault"), || NODE.to_owned());
     let path = || "/data".to_owned();
     let image = v1::ImageRef {
@@ -357,7 +359,7 @@ fn task_streams(method: &str, own: &Objects, target: &Objects) -> Vec<Case> {
         of: name(),
         ..Default::default()
     };
-    let requests = [
+    vec![
         ("Exec", Rejected, What::Exec(exec)),
         ("Exec", RejectedUnchecked, What::Connect(v1::ConnectToPort { port: 80 })),
         ("Attach", Rejected, What::Attach(Default::default())),
@@ -416,7 +418,11 @@ fn task_streams(method: &str, own: &Objects, target: &Objects) -> Vec<Case> {
             RejectedUnchecked,
             What::FetchLayers(v1::FetchLayers { node: node(), image: Some(image) }),
         ),
-    ];
+    ]
+}
+
+fn task_streams(method: &str, own: &Objects, target: &Objects) -> Vec<Case> {
+    let requests = stream_requests(own, target);
     let message = |task: String, what| v1::BeginTaskStream { task, what: Some(what) };
     let stream =
         |begin| vec![v1::ToTask { message: Some(v1::to_task::Message::Begin(begin)) }.encode_to_vec()];
