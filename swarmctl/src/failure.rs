@@ -147,7 +147,10 @@ impl From<tonic::Status> for Failure {
         }
         if message.starts_with("h2 protocol error") {
             return Self::new(FailureCode::Unreachable, "lost the connection to swarmd")
-                .cause("swarmd stopped or is restarting, or the network failed; containers keep running")
+                .cause(
+                    "swarmd stopped or is restarting, the network failed, or your access was revoked or has \
+                     expired; containers keep running",
+                )
                 .hint("retry in a few seconds");
         }
         let what = if message.is_empty() {

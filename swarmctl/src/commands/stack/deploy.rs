@@ -171,8 +171,8 @@ async fn apply(
         Some(stack) => stack,
         None => {
             (request.dry_run, request.keep_failed) = (false, *keep_failed);
-            let response = client.stacks().deploy(request).await?.into_inner();
-            response.stack.unwrap_or_default()
+            let response = client.stacks().deploy(request).await.map_err(deployment_failure)?;
+            response.into_inner().stack.unwrap_or_default()
         }
     };
     let rollout = Rollout { changes: &changes, supersedes_previous, until };
@@ -436,6 +436,16 @@ fn dry_run_request(
         knows_format: swarm_model::STATE_FORMAT,
         unmount_volumes: stack_args.unmount_volume.clone(),
     }
+}
+
+/// Converts the error of a deployment. The managers abort it if the stack has changed since the dry run.
+fn deployment_failure(status: tonic::Status) -> Failure {
+    if status.code() != tonic::Code::Aborted {
+        return status.into();
+    }
+    Failure::failed("the stack changed while this deployment was prepared, so the deployment was not applied")
+        .cause("another command may be deploying the same stack")
+        .hint("run this command again")
 }
 
 fn monitored_services(project: &Project, stack: &cluster::Stack) -> Vec<String> {
