@@ -11,7 +11,6 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use rustix::process::Signal;
 use swarm_manager::{PERMISSIONS, Scoping};
 use swarm_pki::{OperatorDialler, register_operator};
@@ -74,14 +73,14 @@ async fn connect(cluster: &Cluster, token: &str) -> Channel {
 }
 
 async fn try_foreign_stack(channel: &Channel, own: &Objects, foreign: &Objects) {
-    let mut calls = Vec::new();
+    let mut failures = Vec::new();
     for (operation, _, _, scoping) in PERMISSIONS {
         let cases = match scoping {
             Scoping::Denied => vec![(Expected::Denied, vec![Vec::new()])],
             Scoping::Open | Scoping::Limited => requests(operation, own, foreign),
         };
-        calls.extend(cases.into_iter().enumerate().map(async |(number, (expected, messages))| {
-            let label = format!("{} #{number}", *operation);
+        for (number, (expected, messages)) in cases.into_iter().enumerate() {
+            let label = format!("{operation} #{number}");
             let is_endless = expected == Expected::Omitted || operation.ends_with("/Watch");
             let wait = if is_endless { Wait::FirstMessage } else { Wait::End };
             let response = raw_call::call(channel, operation, &messages, wait).await;
@@ -96,10 +95,9 @@ async fn try_foreign_stack(channel: &Channel, own: &Objects, foreign: &Objects) 
             };
             let wrong = (!is_expected).then(|| format!("{label}: {code:?} {text}"));
             let request = if expected == Expected::Omitted { Vec::new() } else { messages.concat() };
-            wrong.or_else(|| find_leak(&label, &request, &response.bytes, foreign))
-        }));
+            failures.extend(wrong.or_else(|| find_leak(&label, &request, &response.bytes, foreign)));
+        }
     }
-    let failures: Vec<String> = join_all(calls).await.into_iter().flatten().collect();
     assert!(failures.is_empty(), "{failures:#?}");
 }
 
