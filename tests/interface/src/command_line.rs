@@ -16,6 +16,14 @@ const ACCEPTS: &str = "accepts: ";
 /// Checks `root` against the snapshots that are named after it. Fails if a command line of a release no longer works.
 pub fn check(mut root: Command) -> Result<(), Error> {
     root.build();
+    // Checked in every run, so that a release can always be recorded.
+    let mut without_sample = Vec::new();
+    for (path, command) in commands(&root) {
+        let arguments =
+            own_arguments(&root, command).into_iter().filter(|arg| !examples::has_sample_value(arg));
+        without_sample.extend(arguments.map(|arg| format!("{path} {arg}")));
+    }
+    assert!(without_sample.is_empty(), "add valid values to SPECIAL_VALUES for {without_sample:#?}");
     let (names, mut parser) = (name_facts(&root), root.clone());
     check_with(root.get_name(), || record(&root), |fact| verify(&mut parser, &names, fact))
 }

@@ -13,7 +13,7 @@ const SPECIAL_VALUES: &[(&str, &str)] = &[
     ("autoscale", "min=2,max=4,cpu=0.5,concurrency=10,scale-down-after=1m off"),
     ("canary", "steps=5:50,interval=10s,promote=manual promote=auto on off"),
     ("sleep-after", "15m off"),
-    ("depends-on", "db=started db=healthy,restart db=completed,optional"),
+    ("depends-on", "db=started db=healthy,restart db=completed,optional db=launched"),
     ("detach-keys", "ctrl-a,d"),
     ("device", "/dev/fuse /dev/fuse:/dev/x:rw vendor.com/gpu=0"),
     ("format", "table json {{.ID}} 'table {{.ID}}' '{{json .}}'"),
@@ -29,6 +29,10 @@ const SPECIAL_VALUES: &[(&str, &str)] = &[
     ),
     ("network", "host none service:vpn name=a,alias=b,ip=10.0.0.2,ip6=fd00::2"),
     ("opt", "encrypted encrypted=false com.docker.network.driver.mtu=1400"),
+    ("proxy-constraint", "node.role==manager"),
+    ("proxy-ports", "8080,8443"),
+    ("trusted-proxies", "192.0.2.0/24 192.0.2.1 cloudflare"),
+    ("filter", "until=24h"),
     (
         "publish",
         "8080:80 53:53/udp 8000-8001:80-81 published=8080,target=80,protocol=udp,mode=host \
@@ -50,15 +54,14 @@ const SPECIAL_VALUES: &[(&str, &str)] = &[
 type Line<'a> = Vec<(&'a Arg, Option<String>)>;
 
 /// Returns the shortest line for the command, for each value of each argument, and lines that combine many arguments.
-/// Panics if an argument accepts none of the sample values.
+/// Every argument must have a sample value.
 pub(super) fn generate(parser: &mut Command, path: &str, arguments: &[&Arg]) -> Vec<String> {
     let mut complete = |line| complete(parser, path, arguments, line);
     let mut lines: Vec<Line<'_>> = complete(Vec::new()).into_iter().collect();
     let mut combined: Vec<Line<'_>> = Vec::new();
     for &arg in arguments {
         let values = sample_values(arg);
-        let first = values.first().cloned();
-        let first = first.unwrap_or_else(|| panic!("{path} {arg}: add a valid value to SPECIAL_VALUES"));
+        let first = values.first().cloned().expect("the caller has checked for sample values");
         lines.extend(values.into_iter().filter_map(|value| complete(vec![(arg, value)])));
         if matches!(arg.get_action(), ArgAction::Help | ArgAction::Version) {
             continue;
@@ -78,6 +81,10 @@ pub(super) fn generate(parser: &mut Command, path: &str, arguments: &[&Arg]) -> 
         }
     }
     lines.iter().chain(&combined).map(|line| format_line(path, line)).collect()
+}
+
+pub(super) fn has_sample_value(arg: &Arg) -> bool {
+    !sample_values(arg).is_empty()
 }
 
 /// Adds the arguments that `line` requires. Returns `None` if the parser still rejects the line.
