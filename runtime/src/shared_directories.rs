@@ -88,6 +88,7 @@ mod tests {
                 target: "/data".to_owned(),
                 readonly: false,
                 from_image: false,
+                flags: crate::BindFlags::default(),
             }];
             spec
         };

@@ -144,6 +144,8 @@ pub enum Mount {
         /// Whether an empty source directory is populated with the image's files at the target.
         #[serde(default)]
         from_image: bool,
+        #[serde(default)]
+        flags: BindFlags,
     },
     /// An NFS export that is mounted only for this container.
     Nfs {
@@ -196,6 +198,14 @@ impl Mount {
             | Self::Layers { target, .. } => target,
         }
     }
+}
+
+/// The restrictions of a bind mount. They also apply to the mounts below it.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub struct BindFlags {
+    pub no_exec: bool,
+    /// Needs Linux 5.14.
+    pub no_symfollow: bool,
 }
 
 /// A host device, or a directory whose devices are all included.

@@ -75,7 +75,13 @@ mod tests {
 
     fn inputs(command: &str, source: &str, target: &str) -> SharedStartInputs {
         let target = target.to_owned();
-        let mount = Mount::Bind { source: source.into(), target, readonly: true, from_image: false };
+        let mount = Mount::Bind {
+            source: source.into(),
+            target,
+            readonly: true,
+            from_image: false,
+            flags: Default::default(),
+        };
         SharedStartInputs::from_spec(&ContainerSpec {
             args: vec![command.to_owned()],
             env: vec!["PATH=/bin:/venv/bin".to_owned()],

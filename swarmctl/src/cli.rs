@@ -100,10 +100,9 @@ impl Cli {
     /// Parses `arguments` with [`Self::definition`]. The first argument is the program's name.
     pub fn read(arguments: impl IntoIterator<Item = OsString>) -> Result<Self, clap::Error> {
         let arguments: Vec<OsString> = arguments.into_iter().collect();
-        match compose_timeouts::translate(&arguments).map(Self::parse_verbatim) {
-            Some(Ok(cli)) if compose_timeouts::takes_compose_timeouts(&cli.command) => Ok(cli),
-            Some(_) | None => Self::parse_verbatim(arguments),
-        }
+        let translated = compose_timeouts::translate(&arguments).and_then(|it| Self::parse_verbatim(it).ok());
+        let complete = |cli: Self| Some(Self { command: compose_timeouts::complete(cli.command)?, ..cli });
+        translated.and_then(complete).map_or_else(|| Self::parse_verbatim(arguments), Ok)
     }
 
     fn parse_verbatim(arguments: Vec<OsString>) -> Result<Self, clap::Error> {

@@ -16,7 +16,7 @@ use swarm_pki::OperatorCredentials;
 
 use crate::failure::{Failure, Result};
 use crate::ssh::Destination;
-use crate::token_login::{TOKEN_ENV_VAR, TokenLogin, TokenSource, is_address_list};
+use crate::token_login::{TOKEN_ENV_VAR, TokenLogin, TokenSource, is_address_list, is_token_empty};
 use crate::wait_until::WaitUntil;
 pub use storage::{ContextStore, check_name};
 
@@ -38,6 +38,19 @@ pub enum Target {
         hosts: Vec<Destination>,
         cluster: String,
     },
+}
+
+impl Target {
+    /// Describes the identity with which commands reach the cluster.
+    fn identity(&self) -> String {
+        match self {
+            Self::Socket(path) => format!("the admin of the local socket {}", path.display()),
+            Self::Managers(it) => format!("operator {} of context {}", it.credentials.name(), it.name),
+            Self::Token(_) => "the token's account".to_owned(),
+            Self::SshNode(host) => format!("the admin of {host}, over SSH"),
+            Self::SshManagers { name, .. } => format!("the admin of context {name}, over SSH"),
+        }
+    }
 }
 
 /// The addresses of a cluster's managers, and the operator's credentials for them.
@@ -101,6 +114,20 @@ pub fn resolve_target(host: Option<String>, context: Option<&str>) -> Result<Tar
     if let Some(source) = TokenSource::from_env(has_context)? {
         return TokenLogin::new(source, host.as_deref(), context).map(Target::Token);
     }
+    let has_identity = has_context() || host.is_none() && Path::new(LOCAL_SOCKET).exists();
+    if is_token_empty() && !has_identity {
+        return Err(Failure::usage(format!("{TOKEN_ENV_VAR} is set but empty"))
+            .cause("a CI system sets an empty value if the job may not read the secret")
+            .hint(format!("set {TOKEN_ENV_VAR} to a token, or select a context")));
+    }
+    let target = target_without_token(host, context)?;
+    if is_token_empty() {
+        eprintln!("warning: {TOKEN_ENV_VAR} is set but empty, so this command runs as {}", target.identity());
+    }
+    Ok(target)
+}
+
+fn target_without_token(host: Option<String>, context: Option<&str>) -> Result<Target> {
     if let Some(host) = host {
         if host.starts_with("ssh://") {
             return host.parse().map(Target::SshNode).map_err(Failure::usage);

@@ -1,7 +1,7 @@
 //! Rejects options that older managers would silently ignore, e.g. the host address of a published port.
 
 use swarm_compose::cluster::Stack;
-use swarm_model::{MountKind, ServiceSpec};
+use swarm_model::{BindFlags, Mount, MountKind, ServiceSpec};
 use swarm_proto::v1;
 
 use crate::client::Client;
@@ -14,6 +14,12 @@ pub async fn check_service(client: &Client, spec: &v1::ServiceSpec) -> Result<()
     let has_node_scope = spec.task.iter().flat_map(|it| &it.container).any(|it| it.docker_api_node_scope);
     let needs_format_14 = has_rules || spec.readiness.is_some() || spec.sleep.is_some() || has_node_scope;
     check_format_14_support(client, needs_format_14.then_some(spec.name.as_str())).await?;
+    let mut mounts = spec.task.iter().flat_map(|it| &it.container).flat_map(|it| &it.mounts);
+    if mounts.any(|it| it.bind_no_exec || it.bind_no_symfollow)
+        && !has_format(client, BindFlags::FORMAT).await?
+    {
+        return Err(unsupported_failure(&spec.name));
+    }
     let is_launched = |it: &v1::Dependency| it.condition() == v1::dependency::Condition::Launched;
     if spec.depends_on.iter().any(is_launched) && !has_format_14(client).await? {
         return Err(unsupported_failure(&spec.name));
@@ -36,43 +42,22 @@ pub async fn adapt_stack(client: &Client, stack: &mut Stack) -> Result<()> {
             || spec.routes.iter().any(|it| !it.rules.is_empty())
     };
     check_format_14_support(client, specs.find(needs_format_14).map(|it| it.name.as_str())).await?;
-    if has_format_14(client).await? {
-        return Ok(());
-    }
+    // Managers before format 13 report no format.
+    let format = state_format(client).await?.unwrap_or(12);
     if stack.backup_schedules().next().is_some() {
-        return require_format(client, 14, "x-swarm.backup").await;
+        require_format(client, 14, "x-swarm.backup").await?;
     }
     for member in stack.services.values_mut() {
-        member.spec.downgrade_dependencies();
-        member.spec.exposed_ports.clear();
-        drop_tmpfs_exec(&mut member.spec);
-    }
-    if !predate_format_13(client).await? {
-        return Ok(());
-    }
-    for member in stack.services.values_mut() {
-        if let Some(warning) = member.spec.drop_container_defaults() {
-            eprintln!("warning: {warning}");
-        }
-        if member.spec.needs_format_13() {
+        member.spec.adapt_to_format(format).iter().for_each(|warning| eprintln!("warning: {warning}"));
+        let has_flags =
+            |it: &Mount| matches!(it.kind, MountKind::Bind { flags, .. } if flags != BindFlags::default());
+        if format < 13 && member.spec.needs_format_13()
+            || format < BindFlags::FORMAT && member.spec.task.container.mounts.iter().any(has_flags)
+        {
             return Err(unsupported_failure(&member.spec.name));
         }
     }
     Ok(())
-}
-
-/// Earlier versions accepted the tmpfs option `exec` in a Compose file without applying it.
-fn drop_tmpfs_exec(spec: &mut ServiceSpec) {
-    for mount in &mut spec.task.container.mounts {
-        if let MountKind::Tmpfs { exec, .. } = &mut mount.kind
-            && std::mem::take(exec)
-        {
-            eprintln!(
-                "warning: {}: the tmpfs option exec of {} has no effect until all nodes are upgraded",
-                spec.name, mount.target
-            );
-        }
-    }
 }
 
 /// Fails if the managers do not have the RPCs that `feature` needs.
@@ -95,7 +80,12 @@ async fn check_format_14_support(client: &Client, service: Option<&str>) -> Resu
 
 /// Whether all nodes support version 14 of the cluster state's format.
 pub async fn has_format_14(client: &Client) -> Result<bool> {
-    Ok(state_format(client).await? >= Some(14))
+    has_format(client, 14).await
+}
+
+/// Whether all nodes support this version of the cluster state's format.
+pub async fn has_format(client: &Client, format: u32) -> Result<bool> {
+    Ok(state_format(client).await? >= Some(format))
 }
 
 async fn predate_format_13(client: &Client) -> Result<bool> {

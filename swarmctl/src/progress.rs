@@ -28,7 +28,7 @@ pub use convergence::{Goal, ServiceProgress};
 use draw::ProgressDisplay;
 pub use draw::{can_redraw, max_progress_lines, redraw};
 pub use outages::{check_running, warn_of_port_conflicts};
-pub use readiness::describe_closed_port;
+pub use readiness::{describe_closed_port, warn_of_waived_ports};
 pub use task_status::{TASK_STATES, reason as task_reason, state_name as task_state, unhealthy_reason};
 
 /// How often the progress is redrawn and checked for a stall.
@@ -62,11 +62,11 @@ pub async fn wait_until(
         watcher.next().await?;
         let progress = &watcher.services[0];
         if is_goal_reached(progress, goal)? {
-            watcher.finish();
+            watcher.finish_with_warnings();
             return Ok(());
         }
         if until == WaitUntil::Ready && watcher.is_unchanged() && progress.is_ready_after(service) {
-            watcher.finish();
+            watcher.finish_with_warnings();
             if goal == Goal::Updated && !args.quiet {
                 let name = name_of(service);
                 eprintln!(
@@ -276,6 +276,12 @@ impl<'a> ProgressWatcher<'a> {
     }
 
     /// Ends the display, and prints a summary if only one service was watched.
+    fn finish_with_warnings(self) {
+        let tasks: Vec<v1::Task> = self.services.iter().flat_map(ServiceProgress::tasks).cloned().collect();
+        self.finish();
+        warn_of_waived_ports(&tasks);
+    }
+
     pub fn finish(mut self) {
         self.display.finish();
         if !self.goal.stops_tasks() && self.services.iter().any(canary::is_canary_waiting) {

@@ -56,9 +56,7 @@ impl TokenSource {
         };
         let text = text.to_string_lossy();
         if text.trim().is_empty() {
-            return Err(Failure::usage(format!("{TOKEN_ENV_VAR} is set but empty"))
-                .cause("a CI system sets an empty value if the job may not read the secret")
-                .hint(format!("set {TOKEN_ENV_VAR} to a token, or unset it to use a context")));
+            return Ok(None);
         }
         match text.trim().parse() {
             Ok(token) => Ok(Some(Self::Secret(token))),
@@ -121,6 +119,11 @@ async fn retry_oidc_login<T, F: Future<Output = Result<T>>>(login: impl Fn() -> 
     }
     tokio::time::sleep(OIDC_RETRY_DELAY).await;
     login().await
+}
+
+/// Whether the token's variable is set but has no value, as in a CI job that may not read the secret.
+pub fn is_token_empty() -> bool {
+    std::env::var(TOKEN_ENV_VAR).is_ok_and(|text| text.trim().is_empty())
 }
 
 /// Whether a `--host` value lists manager addresses, and not a socket or an SSH host.

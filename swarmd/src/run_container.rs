@@ -116,7 +116,13 @@ fn container_spec(args: RunArgs, image: ImageConfig, layers: Vec<PathBuf>) -> an
     ensure!(!command.is_empty(), "no command specified, and the image has no default command");
     let id = format!("run-{}", std::process::id());
     let host_file = |path: &str| fs::read_to_string(path).ok().filter(|_| args.network == "host");
-    let mount = |(source, target, readonly)| Mount::Bind { source, target, readonly, from_image: false };
+    let mount = |(source, target, readonly)| Mount::Bind {
+        source,
+        target,
+        readonly,
+        from_image: false,
+        flags: Default::default(),
+    };
     let spec = ContainerSpec::new(&id, command);
     Ok(ContainerSpec {
         layers,

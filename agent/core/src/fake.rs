@@ -265,6 +265,7 @@ pub fn test_assignment(task: TaskId, desired: swarm_model::DesiredState) -> swar
         earlier_restarts: 0,
         route_ports: Default::default(),
         required_ports: Default::default(),
+        waivable_ports: Default::default(),
         keeps_files: false,
         can_sleep: false,
         settings_version: 0,

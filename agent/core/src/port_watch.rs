@@ -3,10 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use swarm_model::{Assignment, PortStatus};
+use swarm_model::{Assignment, PortStatus, WaivablePorts};
 
 /// The time that a container without a health check gets to listen on ports that are not required.
 pub(crate) const LISTEN_GRACE_PERIOD: Duration = Duration::from_secs(5);
+/// The time that a starting task, which already serves on another port, still gets to open a waivable port.
+const WAIVER_DELAY: Duration = Duration::from_secs(5);
 /// A missing port is reported only after this time, so that an ordinary start causes no extra report.
 const REPORT_MISSING_AFTER: Duration = Duration::from_secs(1);
 const MIN_SCAN_INTERVAL: Duration = Duration::from_millis(2);
@@ -65,6 +67,16 @@ pub(crate) enum StartupStage {
     Passed,
 }
 
+/// The state of a container at the time of a scan.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ScanContext {
+    pub age: Duration,
+    /// Whether the container has a health check that passes.
+    pub is_healthy: bool,
+    /// Whether the task has yet to count as running for the first time.
+    pub is_starting: bool,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct PortWatch {
     pub stage: StartupStage,
@@ -74,6 +86,8 @@ pub(crate) struct PortWatch {
     closed_ports: BTreeSet<u16>,
     /// The container's age when a scan last found a change.
     last_change_age: Duration,
+    /// The container's age when a closed port first met the conditions for a waiver.
+    waivable_since: Option<Duration>,
     /// Why a required port is not open. Empty if there is nothing to report.
     message: String,
 }
@@ -91,11 +105,14 @@ impl PortWatch {
         &self.message
     }
 
-    pub fn are_all_open(&self, ports: &BTreeSet<u16>) -> bool {
-        ports.is_subset(&self.status.open_ports) && ports.is_disjoint(&self.closed_ports)
+    /// Whether each required port is open or waived.
+    pub fn is_ready(&self, assignment: &Assignment) -> bool {
+        let needed = &assignment.required_ports - &self.status.waived_ports;
+        needed.is_subset(&self.status.open_ports) && needed.is_disjoint(&self.closed_ports)
     }
 
-    pub fn record_scan(&mut self, found: &Listeners, assignment: &Assignment, age: Duration) {
+    pub fn record_scan(&mut self, found: &Listeners, assignment: &Assignment, context: ScanContext) {
+        let age = context.age;
         let mut open_ports = assignment.watched_ports();
         open_ports.retain(|port| self.status.open_ports.contains(port) || found.accepts(*port, assignment));
         let vanished: BTreeSet<u16> =
@@ -104,14 +121,44 @@ impl PortWatch {
             self.last_change_age = age;
         }
         (self.closed_ports, self.vanished_ports) = (&vanished & &self.vanished_ports, vanished);
-        let missing = &assignment.required_ports - &(&open_ports - &self.closed_ports);
+        self.status.open_ports = open_ports;
+        let serving = &self.status.open_ports - &self.closed_ports;
+        let closed = &assignment.required_ports - &serving;
+        let waived = self.waive(&closed, &serving, assignment, context);
+        let missing = &closed - &waived;
         let has_passed = self.stage == StartupStage::Passed;
-        let first = missing.first().filter(|_| has_passed || age >= REPORT_MISSING_AFTER);
+        let first = missing.first().or(waived.first()).filter(|_| has_passed || age >= REPORT_MISSING_AFTER);
         self.message = first
             .map(|port| found.explain_closed_port(*port, &format!("container port {port}")))
             .unwrap_or_default();
-        self.status =
-            PortStatus { open_ports, missing_ports: if has_passed { missing } else { BTreeSet::new() } };
+        self.status.missing_ports = if has_passed { missing } else { BTreeSet::new() };
+        self.status.waived_ports = waived;
+    }
+
+    /// Returns the `closed` ports that the task is ready without.
+    fn waive(
+        &mut self,
+        closed: &BTreeSet<u16>,
+        serving: &BTreeSet<u16>,
+        assignment: &Assignment,
+        context: ScanContext,
+    ) -> BTreeSet<u16> {
+        let WaivablePorts { routes, published } = &assignment.waivable_ports;
+        let mut waived = BTreeSet::new();
+        let is_route = |port| assignment.route_ports.contains(port) && !published.contains(port);
+        if serving.intersection(&assignment.required_ports).any(is_route) {
+            // A route that has worked in this container is not waived either.
+            waived.extend(&(closed & routes) - &self.status.open_ports);
+        }
+        if context.is_healthy && !serving.is_empty() {
+            waived.extend(closed & published);
+        }
+        if self.stage != StartupStage::Passed || waived.is_empty() {
+            self.waivable_since = None;
+            return BTreeSet::new();
+        }
+        let since = *self.waivable_since.get_or_insert(context.age);
+        if context.is_starting && context.age < since + WAIVER_DELAY { BTreeSet::new() } else { waived }
     }
 
     /// Returns the delay until the next scan of a container that has run for `age`, or `None` if no scan is needed.

@@ -48,7 +48,13 @@ pub(super) fn build_mounts(
     // POSIX shared memory consists of files, so sharing the IPC namespace alone would not share it.
     if spec.host_ipc && mounts.iter().all(|mount| mount.target() != SHARED_MEMORY) {
         let (source, target) = (SHARED_MEMORY.into(), SHARED_MEMORY.to_owned());
-        mounts.push(swarm_runtime::Mount::Bind { source, target, readonly: false, from_image: false });
+        mounts.push(swarm_runtime::Mount::Bind {
+            source,
+            target,
+            readonly: false,
+            from_image: false,
+            flags: Default::default(),
+        });
     }
     // An image volume below another mount is skipped, so that its data is stored there and outlives the task.
     let is_covered =
@@ -73,7 +79,7 @@ pub(super) fn host_paths(
     };
     let mut paths: BTreeMap<_, _> = assignment.volume_sources.values().map(of_volume).collect();
     for Mount { kind, target, .. } in spec.mounts.iter().filter(|mount| !spec.is_cluster_api_mount(mount)) {
-        let MountKind::Bind { source, create } = kind else { continue };
+        let MountKind::Bind { source, create, .. } = kind else { continue };
         let source = facts
             .expand_path(source)
             .map_err(|source| MountError::Template { target: target.clone(), source })?;
@@ -113,7 +119,13 @@ fn docker_socket_mount(
 ) -> Result<swarm_runtime::Mount, MountError> {
     let failed = |source| MountError::Template { target: mount.target.clone(), source };
     let target = facts.expand(&mount.target).map_err(failed)?;
-    Ok(swarm_runtime::Mount::Bind { source: socket.to_owned(), target, readonly: true, from_image: false })
+    Ok(swarm_runtime::Mount::Bind {
+        source: socket.to_owned(),
+        target,
+        readonly: true,
+        from_image: false,
+        flags: Default::default(),
+    })
 }
 
 /// Mounts a volume that is backed by a host path. As with a bind mount, the image's files are not copied there.
@@ -140,7 +152,13 @@ fn host_volume_mount(
         false if subpath.is_empty() => path.to_owned(),
         false => path.join(subpath),
     };
-    Ok(swarm_runtime::Mount::Bind { source, target, readonly: mount.read_only, from_image: false })
+    Ok(swarm_runtime::Mount::Bind {
+        source,
+        target,
+        readonly: mount.read_only,
+        from_image: false,
+        flags: Default::default(),
+    })
 }
 
 /// Returns the host paths of volumes and their enclosing directories. No symlink may lead out of them.
@@ -160,10 +178,11 @@ fn convert_mount(
     let target = expand(&mount.target)?;
     let readonly = mount.read_only;
     Ok(match &mount.kind {
-        MountKind::Bind { source, .. } => {
+        MountKind::Bind { source, flags, .. } => {
             // The path may be on a file system that hangs, so it is not accessed here. The runtime accesses it safely.
             let source = PathBuf::from(facts.expand_path(source).map_err(failed)?);
-            swarm_runtime::Mount::Bind { source, target, readonly, from_image: false }
+            let flags = swarm_runtime::BindFlags { no_exec: flags.no_exec, no_symfollow: flags.no_symfollow };
+            swarm_runtime::Mount::Bind { source, target, readonly, from_image: false, flags }
         }
         MountKind::Volume { name, no_copy, subpath } => {
             let source = open_volume(volumes, &expand(name)?, &target)?;
@@ -171,7 +190,13 @@ fn convert_mount(
                 subpath if subpath.is_empty() => source,
                 subpath => source.join(subpath),
             };
-            swarm_runtime::Mount::Bind { source, target, readonly, from_image: !no_copy }
+            swarm_runtime::Mount::Bind {
+                source,
+                target,
+                readonly,
+                from_image: !no_copy,
+                flags: Default::default(),
+            }
         }
         MountKind::Nfs { source, options } => {
             let path = source.find(":/").map_or(0, |colon| colon + 1);
@@ -219,7 +244,7 @@ pub(super) fn subpath_volumes(
 /// Returns the mount of an anonymous volume, which is deleted with the container.
 fn anonymous_volume(target: String, readonly: bool, from_image: bool) -> swarm_runtime::Mount {
     let source = PathBuf::from(target.trim_matches('/').replace('%', "%25").replace('/', "%2f"));
-    swarm_runtime::Mount::Bind { source, target, readonly, from_image }
+    swarm_runtime::Mount::Bind { source, target, readonly, from_image, flags: Default::default() }
 }
 
 /// Whether an image's `VOLUME` path is acceptable. The image is untrusted input.

@@ -169,7 +169,7 @@ fn the_docker_socket_is_replaced_only_for_a_task_with_an_api_role() {
     use swarm_model::DockerApiAccess::{Host, Restricted};
     let host = "/run/docker.sock";
     for (access, expected) in [(Some(Restricted), "/sockets/7"), (Some(Host), host), (None, host)] {
-        let kind = MountKind::Bind { source: host.to_owned(), create: true };
+        let kind = MountKind::Bind { source: host.to_owned(), create: true, flags: Default::default() };
         let mounts = vec![Mount { kind, target: "/s".to_owned(), read_only: false }];
         let built = build(|spec| (spec.mounts, spec.docker_api) = (mounts, access)).unwrap();
         let [swarm_runtime::Mount::Bind { source, .. }] = &built.mounts[..] else { panic!("{built:?}") };

@@ -189,6 +189,7 @@ impl BindMount {
             target: self.container_path.clone(),
             readonly: self.options.iter().any(|option| option == "ro"),
             from_image: false,
+            flags: swarm_runtime::BindFlags::default(),
         }
     }
 }

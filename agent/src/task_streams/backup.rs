@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
-use super::backup_groups::Membership;
+use super::backup_groups::{Membership, SetMember};
 use super::volume::{ChunkReader, IfNotEmpty, import_from, send_result, send_started};
 use super::{StreamContext, StreamHalves, reject, send_message};
 use crate::container::command_arguments;
@@ -45,7 +45,7 @@ pub async fn back_up(
     // Use this node's clock if the request has no time, as with older managers.
     let local_time = || u64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_micros()).unwrap_or(0);
     let now = if request.now > 0 { request.now } else { local_time() };
-    let group = node.backup_groups.join(request.group, now, &node.executor);
+    let (group, member) = node.backup_groups.join(request.group, now, &node.executor);
     let volume = match node.open_volume(&name, source).await {
         Ok(volume) => volume,
         Err(rejection) => return reject((inbound, outbound), rejection).await,
@@ -59,10 +59,15 @@ pub async fn back_up(
             request;
         let retention = (last > 0).then_some(Retention { last, daily, weekly });
         let expected_bytes = count_bytes(volume.clone()).await?;
-        let task = BackupOperation::Put { at_micros: group.at_micros, retention, recipients, expected_bytes };
+        let (at_micros, is_incomplete) = (group.at_micros, member.is_incomplete());
+        let task = BackupOperation::Put { at_micros, retention, recipients, expected_bytes, is_incomplete };
         let job = Job { destination: backup_destination(node, request.place)?, name, task };
         let progress = ProgressReporter::new(expected_bytes, &outbound);
-        let (backup, undeleted) = upload_archive(node, volume, job, group, progress).await?;
+        let (backup, mut undeleted) = upload_archive(node, volume, &job, (group, &member), progress).await?;
+        let task = BackupOperation::Complete { backup: backup.name.clone(), retention };
+        for completion in member.finish(Job { task, ..job }) {
+            undeleted = undeleted.or(complete_backup(&completion).await.err());
+        }
         send_message(&outbound, TaskReply::Backup(backup)).await;
         if let Some(reason) = undeleted {
             tracing::warn!(
@@ -195,12 +200,12 @@ async fn count_bytes(volume: ReadableVolume) -> io::Result<u64> {
 async fn upload_archive(
     node: &StreamContext,
     volume: ReadableVolume,
-    job: Job,
-    group: Membership,
+    job: &Job,
+    (group, member): (Membership, &SetMember),
     mut progress: ProgressReporter<'_>,
 ) -> io::Result<(wire::Backup, Option<String>)> {
     // The worker starts first, so that no task is paused for a destination that does not work.
-    let mut worker = Worker::start(&job).await?;
+    let mut worker = Worker::start(job).await?;
     let extra_bytes = if worker.shares_volume_disk() { progress.progress.total_bytes } else { 0 };
     let is_mounted = || node.executor.volume_writers().is_none_or(|writers| writers.is_mounted(&job.name));
     let mut was_mounted = is_mounted();
@@ -210,6 +215,7 @@ async fn upload_archive(
         Err(reason) => (Duration::ZERO, Some(reason.clone())),
     };
     let has_snapshot = snapshot.is_ok();
+    member.wait_for_turn().await;
     let (chunks, mut archive) = mpsc::channel(MAX_QUEUED_CHUNKS);
     let packing = tokio::task::spawn_blocking(move || {
         let output = io::BufWriter::with_capacity(CHUNK_BYTES, ChunkWriter(chunks));
@@ -230,6 +236,14 @@ async fn upload_archive(
     let (inconsistency, pause_ms) =
         (inconsistency.unwrap_or_default(), u64::try_from(pause.as_millis()).ok());
     Ok((wire::Backup { inconsistency, pause_ms, ..wire_backup(backup) }, undeleted))
+}
+
+/// A failure leaves the backup marked, so that older backups stay.
+async fn complete_backup(job: &Job) -> Result<(), String> {
+    let completed = async { Worker::start(job).await?.list().await }.await;
+    completed.map(drop).map_err(|error| {
+        format!("cannot mark the backup of {} as complete, or delete its old backups: {error}", job.name)
+    })
 }
 
 /// Forwards the backup's chunks to the importer, until the backup ends or the importer stops reading.
@@ -303,6 +317,7 @@ fn wire_backup(backup: Backup) -> wire::Backup {
         inconsistent: backup.is_inconsistent,
         unverified: backup.is_unverified,
         encrypted: backup.is_encrypted,
+        incomplete: backup.is_incomplete,
         ..wire::Backup::default()
     }
 }

@@ -34,7 +34,7 @@ pub async fn export(
     (mut inbound, outbound): StreamHalves,
 ) -> Result<(), Status> {
     let wire::ExportVolume { name, group, node: _ } = request;
-    let group = group.map(|group| node.backup_groups.join(Some(group), 0, &node.executor));
+    let group = group.map(|group| node.backup_groups.join(Some(group), 0, &node.executor).0);
     let volume = match node.open_volume(&name, source).await {
         Ok(volume) => volume,
         Err(rejection) => return reject((inbound, outbound), rejection).await,

@@ -74,8 +74,8 @@ pub(crate) struct SnapshotRequest<'a> {
     pub volumes: &'a [(&'a str, &'a ReadableVolume)],
     /// The node's directory of volumes, which also holds the copies.
     pub directory: &'a Path,
-    /// The space that the caller needs on that disk while the copies exist.
-    pub extra_bytes: u64,
+    /// For each volume, the space that the caller needs on that disk while its copy exists. Earlier volumes go first.
+    pub extra_bytes: &'a [u64],
     pub cancelled: Arc<AtomicBool>,
 }
 
@@ -85,8 +85,12 @@ pub(crate) fn take(
     writers: &dyn VolumeWriters,
 ) -> Vec<Result<Snapshot, String>> {
     let options = Options { memory: writers.copy_memory(), ..Options::default() };
-    let start = |(_, volume): &(&str, &ReadableVolume)| VolumeCopy::start(volume, request, &options);
-    let mut copies: Vec<_> = request.volumes.iter().map(start).collect();
+    let mut reserved = 0_u64;
+    let start = |((_, volume), extra_bytes): (&(&str, &ReadableVolume), &u64)| {
+        let needed = reserved.saturating_add(*extra_bytes);
+        VolumeCopy::start(volume, needed, request, &options).inspect(|_| reserved = needed)
+    };
+    let mut copies: Vec<_> = request.volumes.iter().zip(request.extra_bytes).map(start).collect();
     let (mut pause, mut failure) = (Duration::ZERO, Some(PauseFailure::Starting));
     let (mut attempts, mut waits) = (0, 0);
     while attempts < MAX_ATTEMPTS && waits < MAX_WAITS_FOR_START && !request.cancelled.load(Ordering::Relaxed)
@@ -129,6 +133,7 @@ impl VolumeCopy {
     /// Includes the first round, so that the next volume's check of the free space sees this copy.
     fn start(
         volume: &ReadableVolume,
+        extra_bytes: u64,
         request: &SnapshotRequest<'_>,
         options: &Options,
     ) -> Result<Self, String> {
@@ -140,7 +145,7 @@ impl VolumeCopy {
         let directory =
             directory.map_err(|error| format!("there is no directory for a temporary copy: {error}"))?;
         // Twice the reserve, so that the copies do not make the node report a full disk.
-        let keep_free = (2 * RESERVED_FREE_BYTES).saturating_add(request.extra_bytes);
+        let keep_free = (2 * RESERVED_FREE_BYTES).saturating_add(extra_bytes);
         let copy =
             LocalCopy::start(volume.path(), &directory.0, keep_free, options, Arc::clone(&request.cancelled));
         let mut copy = copy.map_err(copy_failure)?;
@@ -251,7 +256,7 @@ mod tests {
     }
 
     /// Returns the content and inconsistency of each copy, or its error, for two directories and a single file.
-    fn snapshot(failed_pauses: usize, extra_bytes: u64) -> Vec<String> {
+    fn snapshot(failed_pauses: usize, extra_bytes: [u64; 3]) -> Vec<String> {
         let home = tempfile::tempdir().unwrap();
         let files = ["a/file", "b/file", "file"].map(|name| home.path().join(name));
         for file in &files {
@@ -268,7 +273,7 @@ mod tests {
         let request = SnapshotRequest {
             volumes: &volumes,
             directory: &directory,
-            extra_bytes,
+            extra_bytes: &extra_bytes,
             cancelled: Arc::default(),
         };
         let describe = |taken: Result<Snapshot, String>| {
@@ -289,11 +294,15 @@ mod tests {
     #[test]
     fn all_volumes_are_copied_as_of_the_first_pause_that_held() {
         for failed_pauses in 0..2 {
-            assert_eq!(snapshot(failed_pauses, 0), vec![failed_pauses.to_string(); 3]);
+            assert_eq!(snapshot(failed_pauses, [0; 3]), vec![failed_pauses.to_string(); 3]);
         }
-        assert!(snapshot(MAX_ATTEMPTS, 0).iter().all(|it| it.contains("started or stopped")));
-        let [a, b, single] = &snapshot(0, u64::MAX)[..] else { panic!() };
+        assert!(snapshot(MAX_ATTEMPTS, [0; 3]).iter().all(|it| it.contains("started or stopped")));
+        let [a, b, single] = &snapshot(0, [u64::MAX; 3])[..] else { panic!() };
         assert!(a.contains("not enough disk space") && b.contains("not enough disk space"), "{a}, {b}");
         assert_eq!(single, "0", "a volume without a copy does not affect the others");
+        for too_large in 0..2 {
+            let copies = snapshot(0, std::array::from_fn(|it| if it == too_large { u64::MAX } else { 0 }));
+            assert!(copies[too_large].contains("not enough disk space") && copies[1 - too_large] == "0");
+        }
     }
 }

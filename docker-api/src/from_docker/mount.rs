@@ -70,6 +70,8 @@ fn mount(mount: docker::Mount) -> Result<v1::Mount> {
         volume_no_copy: is_set(&no_copy),
         volume_subpath: subpath.unwrap_or_default(),
         bind_create: is_set(&create_mountpoint),
+        bind_no_exec: false,
+        bind_no_symfollow: false,
         kind: Some(kind),
     };
     if typ == Some(docker::MountType::VOLUME) {

@@ -27,6 +27,11 @@ fn mounts() -> Vec<v1::Mount> {
             ..mount("/v", Kind::VolumeName("v".into()))
         },
         v1::Mount { bind_create: true, ..mount("/b", Kind::BindSource("/srv".into())) },
+        v1::Mount {
+            bind_no_exec: true,
+            bind_no_symfollow: true,
+            ..mount("/bx", Kind::BindSource("/srv".into()))
+        },
         mount("/a", Kind::VolumeName(String::new())),
         mount("/n", Kind::Nfs(Nfs { source: "10.0.0.1:/x".into(), options: "vers=4.2,hard".into() })),
         mount("/t", Kind::Tmpfs(Tmpfs { size_bytes: 4096, mode: Some(0o700), exec: true, uid: 1, gid: 2 })),

@@ -38,7 +38,9 @@ pub async fn list(call: ApiCall) -> Result {
             && filters.matches_exact("mode", mode_name(service))
             && filters.matches_exact("runtime", "container")
             && service.spec.iter().any(|spec| {
-                filters.matches_prefix("name", &spec.name) && filters.matches_labels("label", &spec.labels)
+                let mut names = swarm_model::one_off_alias(&spec.name).into_iter().chain([spec.name.clone()]);
+                names.any(|name| filters.matches_prefix("name", &name))
+                    && filters.matches_labels("label", &spec.labels)
             })
     };
     let with_status = call.query_flag("status");

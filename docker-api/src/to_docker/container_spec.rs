@@ -140,7 +140,13 @@ pub fn mount(mount: &v1::Mount) -> docker::Mount {
         read_only: non_default(&mount.read_only),
         ..Default::default()
     };
+    let flags = swarm_model::BindFlags { no_exec: mount.bind_no_exec, no_symfollow: mount.bind_no_symfollow };
     match &mount.kind {
+        // Docker has these flags only for volumes.
+        Some(Kind::BindSource(source)) if flags != Default::default() => {
+            let flags = flags.names().fold("bind".to_owned(), |text, flag| text + "," + flag);
+            set_local_volume(&mut converted, [("type", "none"), ("device", source), ("o", &flags)]);
+        }
         Some(Kind::BindSource(source)) => {
             (converted.typ, converted.source) = (Some(MountType::BIND), non_default(source));
             converted.bind_options = non_default(&docker::MountBindOptions {
@@ -155,13 +161,7 @@ pub fn mount(mount: &v1::Mount) -> docker::Mount {
                 non_default(&docker::MountVolumeOptions { no_copy, subpath, ..Default::default() });
         }
         Some(Kind::Nfs(nfs)) => {
-            let options = [("type", "nfs"), ("device", &nfs.source), ("o", &nfs.options)];
-            let options = Some(options.map(|(key, value)| (key.to_owned(), value.to_owned())).into());
-            let driver_config =
-                Some(docker::MountVolumeOptionsDriverConfig { name: Some("local".to_owned()), options });
-            converted.typ = Some(MountType::VOLUME);
-            converted.volume_options =
-                Some(docker::MountVolumeOptions { driver_config, ..Default::default() });
+            set_local_volume(&mut converted, [("type", "nfs"), ("device", &nfs.source), ("o", &nfs.options)]);
         }
         Some(Kind::Tmpfs(tmpfs)) => {
             let (size_bytes, mode) = (non_default(&to_signed(tmpfs.size_bytes)), tmpfs.mode.map(Into::into));
@@ -174,4 +174,13 @@ pub fn mount(mount: &v1::Mount) -> docker::Mount {
         None => {}
     }
     converted
+}
+
+/// Makes `mount` a volume of Docker's `local` driver with these options.
+fn set_local_volume(mount: &mut docker::Mount, options: [(&str, &str); 3]) {
+    let options = Some(options.map(|(key, value)| (key.to_owned(), value.to_owned())).into());
+    let driver_config =
+        Some(docker::MountVolumeOptionsDriverConfig { name: Some("local".to_owned()), options });
+    mount.typ = Some(docker::MountType::VOLUME);
+    mount.volume_options = Some(docker::MountVolumeOptions { driver_config, ..Default::default() });
 }

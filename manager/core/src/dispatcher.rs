@@ -28,5 +28,5 @@ pub(crate) use mesh::Mesh;
 pub(crate) use networks::{MIN_STATE_FORMAT as NETWORKS_FORMAT, NetworkDispatcher};
 pub(crate) use published_targets::ingress_ports;
 pub(crate) use request_drains::DRAIN_TIMEOUT;
-pub(crate) use route_backends::{BackendSource as RouteTasks, pre_update_ports};
+pub(crate) use route_backends::{BackendSource as RouteTasks, moved_route_ports, pre_update_ports};
 pub(crate) use routes::{MIN_STATE_FORMAT as ROUTES_FORMAT, Routes};

@@ -141,6 +141,14 @@ impl SalvagedState {
         self.store.capture(self.term)
     }
 
+    pub fn nodes(&self) -> impl Iterator<Item = &std::sync::Arc<Node>> {
+        self.store.nodes()
+    }
+
+    pub fn tasks(&self) -> impl Iterator<Item = &std::sync::Arc<swarm_model::Task>> {
+        self.store.tasks()
+    }
+
     pub fn managers(&self) -> impl Iterator<Item = &Node> {
         self.store.managers().filter(|node| node.raft_id.is_some()).map(|node| &**node)
     }

@@ -192,6 +192,7 @@ pub const PERMISSIONS: &[Permission] = &[
     ("Volumes/RemoveCopy", Deployers, Write, Limited),
     ("Volumes/SetBackups", Deployers, Write, Limited),
     ("Volumes/SetDirectory", Admins, Write, Denied),
+    ("Volumes/SetFallbackFiles", Admins, Write, Denied),
     ("Volumes/Update", Deployers, Write, Limited),
     ("Watch/Watch", Readers, Read, Limited),
 ];

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use swarm_manager_core::api::{
     CreateVolume, FinishRestore, GetAnyVolume, GetVolume, ListUnregisteredVolumes, ListVolumes, MoveVolume,
-    PlanRestore, RecordBackup, RemoveCopy, RemoveVolume, SetBackups, SetVolumeHostPath, UpdateVolume,
+    PlanRestore, RecordBackup, RemoveCopy, RemoveVolume, SetBackups, SetFallbackFiles, SetVolumeHostPath,
+    UpdateVolume,
 };
 use swarm_model::{BackupSchedule, VolumeScope, VolumeSpec};
 use swarm_proto::convert::WireField;
@@ -60,6 +61,15 @@ impl Volumes for Operations {
         let directory = directory.unwrap_or_default().try_into().map_err(from_convert_error)?;
         let volume =
             self.command(by, SetVolumeHostPath { volume: name, host_path: directory, dry_run }).await?;
+        Ok(Response::new(views::wire_volume(&volume)))
+    }
+
+    async fn set_fallback_files(&self, request: Request<v1::SetFallbackFilesRequest>) -> Reply<v1::Volume> {
+        let (by, v1::SetFallbackFilesRequest { name, files }) = split_principal(request)?;
+        let files = files.into_iter().map(|(path, v1::FallbackFile { content, uid, gid, mode })| {
+            (path, swarm_model::FallbackFile { content: swarm_model::FileContent(content), uid, gid, mode })
+        });
+        let volume = self.command(by, SetFallbackFiles { volume: name, files: files.collect() }).await?;
         Ok(Response::new(views::wire_volume(&volume)))
     }
 

@@ -130,7 +130,7 @@ mod tests {
     #[test]
     fn sockets_devices_and_read_only_mounts_hold_no_data() {
         let bind = |source: &str, read_only| Mount {
-            kind: MountKind::Bind { source: source.to_owned(), create: false },
+            kind: MountKind::bind(source.to_owned()),
             target: "/x".to_owned(),
             read_only,
         };

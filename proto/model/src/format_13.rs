@@ -6,8 +6,8 @@ use crate::{FileTarget, MountKind, RestartPolicy, ServiceSpec};
 
 impl ServiceSpec {
     /// Removes the options that `swarmctl up` sets by itself, so that a cluster with older nodes deploys a Compose file as the
-    /// older version did. Returns a warning if that leaves a port unpublished or logs not forwarded.
-    pub fn drop_container_defaults(&mut self) -> Option<String> {
+    /// older version did. Returns the settings of the file that then have no effect.
+    pub(crate) fn drop_container_defaults(&mut self) -> Vec<String> {
         let container = &mut self.task.container;
         let forwards_logs = container.log_driver.take().is_some_and(|driver| driver.forwards_logs());
         container.keep_unhealthy = false;
@@ -33,13 +33,12 @@ impl ServiceSpec {
         // Older nodes ignore `host_ips`, and would open a loopback-only port on all addresses.
         let ports = self.ports.len();
         self.ports.retain(|port| port.host_ips.is_empty() || !port.host_ips.iter().all(IpAddr::is_loopback));
-        let loss = match (self.ports.len() != ports, forwards_logs) {
-            (false, false) => return None,
-            (true, false) => "loopback ports are not published",
-            (false, true) => "logs are not forwarded to the log driver",
-            (true, true) => "loopback ports are not published and logs are not forwarded to the log driver",
-        };
-        Some(format!("service {}: {loss} until all nodes are upgraded", self.name))
+        let loopback = (self.ports.len() != ports).then_some("a port at a loopback address");
+        [loopback, forwards_logs.then_some("the logging driver")]
+            .into_iter()
+            .flatten()
+            .map(str::to_owned)
+            .collect()
     }
 
     /// Whether a manager before format 13 would accept this spec and ignore a part of it.

@@ -196,7 +196,9 @@ fn nfs_server_option(mount: &Mount) -> Option<String> {
 fn host_source(Mount { kind, target: _, read_only: _ }: &Mount) -> Option<&String> {
     match kind {
         // NFS servers often trust every node. The runtime ignores the options `suid` and `dev`.
-        MountKind::Bind { source, create: _ } | MountKind::Nfs { source, options: _ } => Some(source),
+        MountKind::Bind { source, create: _, flags: _ } | MountKind::Nfs { source, options: _ } => {
+            Some(source)
+        }
         // The agent creates this storage itself, so it exposes no host path. A subpath cannot leave its volume.
         MountKind::Volume { name: _, no_copy: _, subpath: _ }
         | MountKind::Anonymous { no_copy: _ }
@@ -323,7 +325,7 @@ mod tests {
             ("/run/docker.sock", Some(Host), "bind /run/docker.sock"),
             ("/run/docker.sock", None, "bind /run/docker.sock"),
         ] {
-            let kind = MountKind::Bind { source: source.to_owned(), create: false };
+            let kind = MountKind::bind(source.to_owned());
             let mounts = vec![Mount { kind, target: "/s".to_owned(), read_only: false }];
             check(|spec| (spec.mounts, spec.docker_api) = (mounts, access), expect);
         }
@@ -354,7 +356,7 @@ mod tests {
     #[test]
     fn deployers_can_mount_only_under_allowed_paths() {
         let bind = |source: &str| {
-            let kind = MountKind::Bind { source: source.to_owned(), create: false };
+            let kind = MountKind::bind(source.to_owned());
             let mount = Mount { kind, target: "/data".to_owned(), read_only: true };
             move |spec: &mut ContainerSpec| spec.mounts = vec![mount]
         };

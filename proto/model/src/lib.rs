@@ -17,9 +17,11 @@ mod dependency;
 mod device;
 mod docker_api;
 mod downtime;
+mod earlier_releases;
 mod encryption;
 mod event;
 mod failure;
+mod fallback_files;
 mod file;
 mod format_13;
 mod generic_resources;
@@ -40,6 +42,7 @@ mod network;
 mod node;
 mod node_health;
 mod oidc;
+mod one_off_name;
 mod operator;
 mod option_syntax;
 mod placement;
@@ -94,6 +97,7 @@ pub use downtime::{Downtime, DowntimeCause, ShutdownNotice, ShutdownResponse};
 pub use encryption::{ClusterEncryption, EncryptionReport, EncryptionSettings, TunnelKey};
 pub use event::{ChangeRecord, Event, EventId, EventPayload, NodeRecord, ObjectKind, TaskRecord, TaskStep};
 pub use failure::FailureCause;
+pub use fallback_files::{FallbackFile, FallbackFiles};
 pub use file::{FileContent, FileKey, FileKind, FileObject, FileTarget, FileUse, FileVersion};
 pub use generic_resources::{GenericDemand, GenericSupply, NamedResources, resource_env_var};
 pub use health::{Command, HealthCheck, HealthState, HealthTest, Hook, only_tcp_port};
@@ -121,6 +125,7 @@ pub use node::{
 };
 pub use node_health::{FaultScope, HealthReport, NodeCheck, NodeFault};
 pub use oidc::{CiJob, OidcClaims, OidcMismatch, OidcProvider, OidcRule};
+pub use one_off_name::one_off_alias;
 pub use operator::{
     Actor, Invitation, OperatorAccount, OperatorKind, OperatorRegistration, OperatorRole, ParseRoleError,
     Principal, RemovedOperator, ReusableToken, TokenProof,
@@ -133,7 +138,7 @@ pub use port::{
     PortRange, PortSpec, Protocol, SessionAffinity, TrafficPolicy,
 };
 pub use preview::Preview;
-pub use readiness::{PortStatus, ReadinessPolicy};
+pub use readiness::{PortStatus, ReadinessPolicy, WaivablePorts};
 pub use resources::{Limits, Resources, format_size};
 pub use route::{
     Cors, ForwardAuth, HostKeys, Hsts, HtpasswdError, MAX_HTPASSWD_BYTES, PasswordHash, ProxyOptions,
@@ -147,7 +152,9 @@ pub use session::{
     ManagerMessage, MeshDelta, Registration, TableVersion, TaskStreamCall, VolumeOrders, Welcome,
 };
 pub use sleep::{SleepPolicy, SleepState};
-pub use spec::{ContainerSpec, Device, ImageRef, Mount, MountKind, PullSource, SpecError, TaskSpec, Ulimit};
+pub use spec::{
+    BindFlags, ContainerSpec, Device, ImageRef, Mount, MountKind, PullSource, SpecError, TaskSpec, Ulimit,
+};
 pub use stack::{Stack, StackRevision, StackState, StackStatus, VolumeSpec};
 pub use stack_history::RevisionOutcome;
 pub use task::{ContainerRestarts, Outcome, Task, TaskStatus};

@@ -2,11 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::{Mount, MountKind};
+use crate::{BindFlags, Mount, MountKind};
 
 const MAX_VALUE_BYTES: usize = 4 << 10;
-/// The restrictions that a bind mount cannot have. Ignoring them would allow what the user wants to forbid.
-const REJECTED_BIND_FLAGS: [&str; 2] = ["noexec", "nosymfollow"];
 
 /// The storage behind a volume's name.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,7 +43,7 @@ impl LocalVolume {
         }
         let [kind, device, flags] = Self::KEYS.map(|key| options.get(key).map_or("", String::as_str));
         let mut flags: Vec<&str> = flags.split(',').map(str::trim).filter(|flag| !flag.is_empty()).collect();
-        let read_only = flags.iter().rfind(|flag| matches!(**flag, "ro" | "rw")) == Some(&"ro");
+        let read_only = is_set(&flags, "ro", "rw");
         flags.retain(|flag| read_only || *flag != "ro");
         // `mount` ignores the type of a bind mount.
         let kind = if flags.contains(&"bind") || flags.contains(&"rbind") {
@@ -76,11 +74,19 @@ impl LocalVolume {
 }
 
 fn bind(device: &str, flags: &[&str]) -> Result<MountKind, String> {
-    match flags.iter().find(|flag| REJECTED_BIND_FLAGS.contains(flag)) {
-        Some(flag) => Err(format!("the flag {flag:?} is not supported for a bind volume; remove it from o")),
-        None if device.is_empty() => Err("a bind volume requires the option device=PATH".to_owned()),
-        None => Ok(MountKind::Bind { source: device.to_owned(), create: false }),
+    if device.is_empty() {
+        return Err("a bind volume requires the option device=PATH".to_owned());
     }
+    let flags = BindFlags {
+        no_exec: is_set(flags, "noexec", "exec"),
+        no_symfollow: is_set(flags, "nosymfollow", "symfollow"),
+    };
+    Ok(MountKind::Bind { source: device.to_owned(), create: false, flags })
+}
+
+/// As in `mount`, the last of a flag and its opposite applies.
+fn is_set(flags: &[&str], flag: &str, opposite: &str) -> bool {
+    flags.iter().rfind(|it| [flag, opposite].contains(it)) == Some(&flag)
 }
 
 fn nfs(device: &str, flags: &[&str]) -> Result<MountKind, String> {
@@ -113,7 +119,9 @@ mod tests {
         };
         let access = if read_only { "ro" } else { "rw" };
         match kind {
-            MountKind::Bind { source, create: false } => format!("{access} bind {source}"),
+            MountKind::Bind { source, create: false, flags } => {
+                flags.names().fold(format!("{access} bind {source}"), |text, flag| text + " " + flag)
+            }
             MountKind::Nfs { source, options } => format!("{access} nfs {source} ({options})"),
             other => panic!("{other:?}"),
         }
@@ -130,6 +138,8 @@ mod tests {
             ("type=none o=bind,noatime,uid=1,_netdev device=/a", "rw bind /a"),
             ("type=nfs o=suid,dev device=s:/a", "rw nfs s:/a (suid,dev)"),
             ("o=bind,ro,rw device=/a", "rw bind /a"),
+            ("o=bind,noexec device=/a", "rw bind /a noexec"),
+            ("o=nosymfollow,bind,noexec,exec device=/a", "rw bind /a nosymfollow"),
             ("o=rw,bind,ro device=/a", "ro bind /a"),
             ("type=nfs o=addr=s,ro,noexec device=:/a", "ro nfs s:/a (ro,noexec)"),
             ("type=nfs o=ro,addr=s,rw device=:/a", "rw nfs s:/a (rw)"),
@@ -146,10 +156,6 @@ mod tests {
 
     #[test]
     fn an_option_that_cannot_be_ignored_is_rejected() {
-        for flag in ["noexec", "nosymfollow"] {
-            let error = describe(&format!("type=none o=bind,{flag} device=/a"), "");
-            assert!(error.contains(&format!("{flag:?} is not supported")), "{flag}: {error}");
-        }
         for (options, expected) in [
             ("o=ro", "is not supported"),
             ("type=none device=/a", "is not supported"),

@@ -37,6 +37,15 @@ impl fmt::Display for ReadinessPolicy {
     }
 }
 
+/// The required ports that a task can become ready without, as long as it serves on another port.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WaivablePorts {
+    /// The ports of routes that did not work before this task. They are waived while another route works.
+    pub routes: BTreeSet<u16>,
+    /// The ports that are only published. They are waived while a health check passes and any other port is open.
+    pub published: BTreeSet<u16>,
+}
+
 /// The listeners of a task's container, as its agent reports them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PortStatus {
@@ -44,6 +53,8 @@ pub struct PortStatus {
     pub open_ports: BTreeSet<u16>,
     /// The required ports that have no listener now. Empty until the container has passed its other checks.
     pub missing_ports: BTreeSet<u16>,
+    /// The [`WaivablePorts`] that have no listener now and are waived. They are not among the missing ports.
+    pub waived_ports: BTreeSet<u16>,
 }
 
 impl TaskStatus {
@@ -62,6 +73,11 @@ impl TaskStatus {
         self.ports
             .as_ref()
             .is_some_and(|ports| !ports.open_ports.contains(&port) || ports.missing_ports.contains(&port))
+    }
+
+    /// Whether nothing listens on `port`, and the task is not ready without it.
+    pub fn needs_listener(&self, port: u16) -> bool {
+        self.lacks_listener(port) && self.ports.as_ref().is_some_and(|it| !it.waived_ports.contains(&port))
     }
 }
 

@@ -275,6 +275,8 @@ pub struct Assignment {
     /// The container ports that need a listener before the task counts as running.
     #[serde(default, skip_serializing_if = "is_default")]
     pub required_ports: BTreeSet<u16>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub waivable_ports: crate::WaivablePorts,
     /// The container's writable layer is kept after the task stops, for the next task of the slot.
     #[serde(default, skip_serializing_if = "is_default")]
     pub keeps_files: bool,

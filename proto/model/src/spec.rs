@@ -255,6 +255,8 @@ pub enum MountKind {
         /// Whether a missing source is created as a directory. A source that the node mounted before is not.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         create: bool,
+        #[serde(default, skip_serializing_if = "is_default")]
+        flags: BindFlags,
     },
     /// A directory on the node that outlives tasks. It is created on first use.
     Volume {
@@ -292,7 +294,31 @@ pub enum MountKind {
     },
 }
 
+/// The restrictions of a bind mount, from the `o` option of a volume.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BindFlags {
+    /// Programs in the mount cannot be executed.
+    pub no_exec: bool,
+    /// Symbolic links in the mount are not followed.
+    pub no_symfollow: bool,
+}
+
+impl BindFlags {
+    /// The first state format with these flags.
+    pub const FORMAT: u32 = 15;
+
+    /// Returns the flags that are set, by the names that `mount` uses.
+    pub fn names(self) -> impl Iterator<Item = &'static str> {
+        [self.no_exec.then_some("noexec"), self.no_symfollow.then_some("nosymfollow")].into_iter().flatten()
+    }
+}
+
 impl MountKind {
+    /// A bind mount of a path that must exist.
+    pub fn bind(source: String) -> Self {
+        Self::Bind { source, create: false, flags: BindFlags::default() }
+    }
+
     /// A tmpfs that root owns, and whose programs cannot be executed.
     pub const fn tmpfs(size_bytes: Option<u64>, mode: Option<u32>) -> Self {
         Self::Tmpfs { size_bytes, mode, exec: false, uid: 0, gid: 0 }

@@ -81,6 +81,9 @@ pub struct Outcome {
     /// Whether the container failed to start in a way that no retry can fix, e.g. because its command is missing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unstartable: bool,
+    /// The container ports of the routes that the task served. The slot's next task inherits them.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub served_ports: BTreeSet<u16>,
 }
 
 impl Outcome {
@@ -95,6 +98,7 @@ impl Outcome {
             at,
             ran_since: None,
             is_unstartable: false,
+            served_ports: BTreeSet::new(),
         }
     }
 

@@ -56,6 +56,9 @@ pub struct Volume {
     /// The user's directory or file that holds the data on one node, if any. Cleared when that copy is dropped.
     #[serde(rename = "directory", default, skip_serializing_if = "Option::is_none")]
     pub host_path: Option<crate::VolumeHostPath>,
+    /// A copy of the host path, if services only read that path.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fallback_files: Option<crate::FallbackFiles>,
     /// The options of Docker's `local` driver. A volume with options has no data: see [`crate::LocalVolume`].
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub driver_options: BTreeMap<String, String>,
@@ -116,6 +119,7 @@ impl Volume {
             owner_unverified: false,
             unmounts: Vec::new(),
             host_path: None,
+            fallback_files: None,
             driver_options: BTreeMap::new(),
         }
     }

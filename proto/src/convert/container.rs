@@ -52,10 +52,22 @@ impl TryFrom<wire::Mount> for model::Mount {
     type Error = ConvertError;
 
     fn try_from(mount: wire::Mount) -> Result<Self, ConvertError> {
-        let wire::Mount { target, read_only, volume_no_copy, volume_subpath, bind_create, kind } = mount;
+        let wire::Mount {
+            target,
+            read_only,
+            volume_no_copy,
+            volume_subpath,
+            bind_create,
+            bind_no_exec,
+            bind_no_symfollow,
+            kind,
+        } = mount;
+        let flags = model::BindFlags { no_exec: bind_no_exec, no_symfollow: bind_no_symfollow };
         let (no_copy, subpath) = (volume_no_copy, volume_subpath);
         let kind = match required("mount type", kind)? {
-            wire::mount::Kind::BindSource(source) => model::MountKind::Bind { source, create: bind_create },
+            wire::mount::Kind::BindSource(source) => {
+                model::MountKind::Bind { source, create: bind_create, flags }
+            }
             wire::mount::Kind::VolumeName(name) if name.is_empty() => model::MountKind::Anonymous { no_copy },
             wire::mount::Kind::VolumeName(name) => model::MountKind::Volume { name, no_copy, subpath },
             wire::mount::Kind::Nfs(wire::mount::Nfs { source, options }) => {
@@ -72,8 +84,12 @@ impl TryFrom<wire::Mount> for model::Mount {
 impl From<&model::Mount> for wire::Mount {
     fn from(mount: &model::Mount) -> Self {
         let (mut volume_no_copy, mut volume_subpath) = (false, String::new());
+        let (mut bind_create, mut flags) = (false, model::BindFlags::default());
         let kind = match &mount.kind {
-            model::MountKind::Bind { source, .. } => wire::mount::Kind::BindSource(source.clone()),
+            model::MountKind::Bind { source, create, flags: own } => {
+                (bind_create, flags) = (*create, *own);
+                wire::mount::Kind::BindSource(source.clone())
+            }
             model::MountKind::Volume { name, no_copy, subpath } => {
                 (volume_no_copy, volume_subpath) = (*no_copy, subpath.clone());
                 wire::mount::Kind::VolumeName(name.clone())
@@ -96,7 +112,16 @@ impl From<&model::Mount> for wire::Mount {
             }
         };
         let (target, read_only) = (mount.target.clone(), mount.read_only);
-        let bind_create = matches!(mount.kind, model::MountKind::Bind { create: true, .. });
-        Self { target, read_only, volume_no_copy, volume_subpath, bind_create, kind: Some(kind) }
+        let model::BindFlags { no_exec: bind_no_exec, no_symfollow: bind_no_symfollow } = flags;
+        Self {
+            target,
+            read_only,
+            volume_no_copy,
+            volume_subpath,
+            bind_create,
+            bind_no_exec,
+            bind_no_symfollow,
+            kind: Some(kind),
+        }
     }
 }

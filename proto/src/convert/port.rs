@@ -21,7 +21,12 @@ messages! {
         host_ips: host_ips,
         published_range,
     }
-    PortStatus { open_ports as open: named("container port"), missing_ports as missing: named("container port") }
+    PortStatus {
+        open_ports as open: named("container port"),
+        missing_ports as missing: named("container port"),
+        waived_ports as waived: named("container port"),
+    }
+    WaivablePorts { routes: named("container port"), published: named("container port") }
 }
 
 pairs! {

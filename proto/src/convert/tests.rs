@@ -170,6 +170,7 @@ fn assignments_share_specs_on_the_wire() {
         earlier_restarts: 3,
         route_ports: [8080].into(),
         required_ports: [80, 8080].into(),
+        waivable_ports: swarm_model::WaivablePorts { routes: [8080].into(), published: [80].into() },
         keeps_files: true,
         can_sleep: true,
         settings_version: 7,

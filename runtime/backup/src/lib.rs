@@ -78,6 +78,14 @@ pub enum BackupOperation {
         /// The age public keys to encrypt to. If empty, the backup is not encrypted.
         recipients: Vec<String>,
         expected_bytes: u64,
+        /// Marks the backup as part of an incomplete set, until a `Complete` job removes the mark.
+        #[serde(default)]
+        is_incomplete: bool,
+    },
+    /// Records that the other volumes of a backup's set were backed up too, so that it displaces older backups.
+    Complete {
+        backup: String,
+        retention: Option<Retention>,
     },
     /// Returns a stored archive.
     Get {

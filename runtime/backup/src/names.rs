@@ -2,7 +2,7 @@
 //!
 //! A mark is a small file beside a backup. A backup without marks is good, which includes those of releases that wrote
 //! no marks. `unverified` is written before the backup appears, and is deleted after the verification. A store that
-//! forbids deletion gets `verified` instead.
+//! forbids deletion gets `verified` instead. `incomplete` and `complete` are such a pair too.
 
 use std::collections::HashSet;
 
@@ -34,6 +34,9 @@ pub struct Backup {
     pub is_unverified: bool,
     /// Whether the files were copied while programs could write to them.
     pub is_inconsistent: bool,
+    /// Whether another volume that was to be backed up at the same instant has no backup, or has none yet.
+    #[serde(default)]
+    pub is_incomplete: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -41,10 +44,13 @@ pub(crate) enum Mark {
     Unverified,
     Verified,
     Inconsistent,
+    Incomplete,
+    Complete,
 }
 
 impl Mark {
-    pub const ALL: [Self; 3] = [Self::Unverified, Self::Verified, Self::Inconsistent];
+    pub const ALL: [Self; 5] =
+        [Self::Unverified, Self::Verified, Self::Inconsistent, Self::Incomplete, Self::Complete];
 }
 
 impl Backup {
@@ -81,6 +87,8 @@ impl Backup {
             Mark::Unverified => "unverified",
             Mark::Verified => "verified",
             Mark::Inconsistent => "inconsistent",
+            Mark::Incomplete => "incomplete",
+            Mark::Complete => "complete",
         };
         format!("{}.{extension}", self.name)
     }
@@ -94,7 +102,8 @@ pub(crate) fn parse_listing(files: &[(String, u64)]) -> Vec<Backup> {
         let has = |mark| names.contains(backup.mark_name(mark).as_str());
         let (is_unverified, is_inconsistent) =
             (has(Mark::Unverified) && !has(Mark::Verified), has(Mark::Inconsistent));
-        Some(Backup { is_unverified, is_inconsistent, ..backup })
+        let is_incomplete = has(Mark::Incomplete) && !has(Mark::Complete);
+        Some(Backup { is_unverified, is_inconsistent, is_incomplete, ..backup })
     };
     let mut all: Vec<Backup> = files.iter().filter_map(parse).collect();
     all.sort_by(|one, other| one.name.cmp(&other.name));

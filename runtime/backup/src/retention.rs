@@ -23,8 +23,16 @@ pub struct Retention {
 impl Retention {
     /// Returns the backups to delete from `all`, which is sorted oldest first. `created` is always kept, and so are
     /// manual backups and the newest consistent one. Backups that are newer than `created` were made with a wrong
-    /// clock, and count as the oldest.
+    /// clock, and count as the oldest. The backups of incomplete sets displace only each other.
     pub(crate) fn expired(self, all: Vec<Backup>, created: &str) -> Vec<Backup> {
+        let complete = all.iter().filter(|backup| !backup.is_incomplete).cloned().collect();
+        let displaced_by_complete = self.displaced(complete, created);
+        let mut expired = self.displaced(all, created);
+        expired.retain(|backup| backup.is_incomplete || displaced_by_complete.contains(backup));
+        expired
+    }
+
+    fn displaced(self, all: Vec<Backup>, created: &str) -> Vec<Backup> {
         let mut scheduled: Vec<Backup> = all.into_iter().rev().filter(|backup| backup.is_scheduled).collect();
         scheduled.sort_by_key(|backup| *backup.name > *created);
         let good = || scheduled.iter().enumerate().filter(|(_, it)| !it.is_unverified || it.name == created);
@@ -55,16 +63,17 @@ mod tests {
 
     use super::*;
 
-    /// Each letter is a backup, oldest first: good, the new one (`N`, or `I` if inconsistent), unverified,
-    /// inconsistent or manual. Deleted backups become `-`.
+    /// Each letter is a backup, oldest first: good, the new one (`N`, `I` if inconsistent, or `P` in a partial set),
+    /// unverified, inconsistent, in a partial set or manual. Deleted backups become `-`.
     fn apply(last: u32, letters: &str) -> String {
         let backup = |(at, letter)| Backup {
             is_unverified: letter == 'u',
             is_inconsistent: matches!(letter, 'i' | 'I'),
+            is_incomplete: matches!(letter, 'p' | 'P'),
             ..Backup::new(Timestamp::from_second(at).unwrap(), letter != 'm')
         };
         let all: Vec<Backup> = (0..).zip(letters.chars()).map(backup).collect();
-        let created = &all[letters.find(['N', 'I']).unwrap()].name;
+        let created = &all[letters.find(['N', 'I', 'P']).unwrap()].name;
         let expired = Retention { last, ..Retention::default() }.expired(all.clone(), created);
         all.iter()
             .zip(letters.chars())
@@ -84,11 +93,35 @@ mod tests {
             (3, "uugN", "uugN"),
             (2, "ggiiI", "-g-iI"),
             (1, "giN", "--N"),
+            (1, "gP", "gP"),
+            (2, "ggpppP", "gg--pP"),
+            (2, "ggppN", "-g-pN"),
+            (1, "gpN", "--N"),
             // A wrong clock has left backups that are newer than the new one.
             (1, "mgNgg", "m-N--"),
             (3, "mNggg", "mN-gg"),
         ] {
             assert_eq!(apply(last, before), after, "{before}, keep {last}");
+        }
+    }
+
+    #[test]
+    fn incomplete_sets_never_displace_a_complete_one_and_do_not_accumulate() {
+        for pattern in 0..1u32 << 10 {
+            let retention = Retention { last: 1 + pattern % 2, daily: pattern % 3, weekly: pattern % 5 / 4 };
+            let (mut mixed, mut only_complete) = (Vec::new(), Vec::new());
+            for step in 0..10 {
+                let at = Timestamp::from_second(step * 15 * 3600).unwrap();
+                let created = Backup { is_incomplete: pattern >> step & 1 == 1, ..Backup::new(at, true) };
+                let lists = [Some(&mut mixed), (!created.is_incomplete).then_some(&mut only_complete)];
+                for all in lists.into_iter().flatten() {
+                    all.push(created.clone());
+                    let expired = retention.expired(all.clone(), &created.name);
+                    all.retain(|backup| !expired.contains(backup));
+                }
+                assert!(only_complete.iter().all(|backup| mixed.contains(backup)), "{pattern:b} at {step}");
+                assert!(mixed.len() as u32 <= 2 * (retention.last + retention.daily + retention.weekly));
+            }
         }
     }
 

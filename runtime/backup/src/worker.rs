@@ -55,24 +55,28 @@ fn run_job(input: &mut impl Read, output: &mut impl Write) -> io::Result<()> {
                 BackupOperation::Put { expected_bytes, .. } => {
                     Box::new(bucket.with_archive_size(expected_bytes))
                 }
-                BackupOperation::Get { .. } | BackupOperation::List | BackupOperation::Find => {
-                    Box::new(bucket)
-                }
+                BackupOperation::Complete { .. }
+                | BackupOperation::Get { .. }
+                | BackupOperation::List
+                | BackupOperation::Find => Box::new(bucket),
             }
         }
     };
     match task {
-        BackupOperation::Put { at_micros, retention, recipients, .. } => {
+        BackupOperation::Put { at_micros, retention, recipients, is_incomplete, .. } => {
             let at = i64::try_from(at_micros).ok().and_then(|at| Timestamp::from_microsecond(at).ok());
             let at = at
                 .ok_or_else(|| io::Error::other("cannot create the backup: its timestamp is out of range"))?;
             upload_backup(
                 &*store,
-                Backup::new(at, retention.is_some()),
+                Backup { is_incomplete, ..Backup::new(at, retention.is_some()) },
                 retention,
                 &recipients,
                 (input, output),
             )
+        }
+        BackupOperation::Complete { backup, retention } => {
+            send_list(|| complete_backup(&*store, &backup, retention).map(|()| Vec::new()), output)
         }
         BackupOperation::Get { backup, identity } => {
             download_backup(&*store, &name, backup, &identity, output)
@@ -115,15 +119,36 @@ fn upload_backup(
     drop(upload);
     backup.bytes = stored.inspect_err(|_| drop(remove_backup(store, &backup)))?;
     verify(store, &backup, checksum, || protocol::write_frame(output, FrameKind::Chunk, &[]))?;
-    let deleted = retention.map_or(Ok(()), |retention| {
-        retention.expired(store.list()?, &backup.name).iter().try_for_each(|old| remove_backup(store, old))
-    });
+    let deleted = retention.map_or(Ok(()), |retention| remove_expired(store, retention, &backup.name));
     let undeleted = deleted.err().map(|error| format!("cannot delete older backups: {}", chain(&error)));
     protocol::write_frame(output, FrameKind::End, &serde_json::to_vec(&PutResult { backup, undeleted })?)
 }
 
+fn remove_expired(store: &dyn Store, retention: Retention, created: &str) -> io::Result<()> {
+    retention.expired(store.list()?, created).iter().try_for_each(|old| remove_backup(store, old))
+}
+
+fn complete_backup(store: &dyn Store, name: &str, retention: Option<Retention>) -> io::Result<()> {
+    let all = store.list()?;
+    // A later backup may have displaced this one while the rest of its set was uploaded.
+    let Some(backup) = all.iter().find(|backup| backup.name == name) else { return Ok(()) };
+    store.remove(&backup.mark_name(Mark::Incomplete)).or_else(|_| {
+        store.write_small(
+            &backup.mark_name(Mark::Complete),
+            "The other volumes of this set were backed up too.\n",
+        )
+    })?;
+    // Retention would take such a later backup for the result of a wrong clock.
+    let is_newest = all.iter().all(|other| !other.is_scheduled || other.name.as_str() <= name);
+    retention.filter(|_| is_newest).map_or(Ok(()), |retention| remove_expired(store, retention, name))
+}
+
 /// Runs before the backup appears, so that a crash cannot leave it without its marks.
 fn write_marks(store: &dyn Store, backup: &Backup, inconsistency: &str) -> io::Result<()> {
+    if backup.is_incomplete {
+        let text = "Another volume of the same service has no backup from this instant.\n";
+        store.write_small(&backup.mark_name(Mark::Incomplete), text)?;
+    }
     if backup.is_inconsistent {
         let text = format!("This backup does not show one instant, because {inconsistency}.\n");
         store.write_small(&backup.mark_name(Mark::Inconsistent), &text)?;

@@ -49,8 +49,13 @@ fn recorded_containers_are_read_without_loss() {
 #[test]
 fn recorded_shared_directories_are_restored() {
     let shared = Path::new("/var/lib/swarm-record/shared");
-    let mount =
-        Mount::Bind { source: shared.join("below"), target: "/m".into(), readonly: true, from_image: false };
+    let mount = Mount::Bind {
+        source: shared.join("below"),
+        target: "/m".into(),
+        readonly: true,
+        from_image: false,
+        flags: Default::default(),
+    };
     let spec = ContainerSpec { mounts: vec![mount], ..ContainerSpec::default() };
     for recording in recordings() {
         assert_eq!(

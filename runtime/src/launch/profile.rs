@@ -142,8 +142,11 @@ fn etc_mounts(spec: &ContainerSpec) -> impl Iterator<Item = MountPoint> {
 
 fn convert_mount(mount: &Mount) -> MountPoint {
     match mount {
-        Mount::Bind { target, readonly, from_image, .. } => {
-            let point = mount_point(target, MountContent::Bind, read_only_if(*readonly));
+        Mount::Bind { target, readonly, from_image, flags, .. } => {
+            let mut attributes = read_only_if(*readonly);
+            attributes.set(MountAttrFlags::MOUNT_ATTR_NOEXEC, flags.no_exec);
+            attributes.set(MountAttrFlags::MOUNT_ATTR_NOSYMFOLLOW, flags.no_symfollow);
+            let point = mount_point(target, MountContent::Bind, attributes);
             MountPoint { fill_from_image: *from_image, ..point }
         }
         Mount::Nfs { target, readonly, .. } => {

@@ -168,7 +168,13 @@ fn an_empty_volume_is_populated_from_the_image_and_keeps_later_changes() {
         spec.layers.push(layer.clone());
         let source = volume.clone();
         let target = "/srv/db".to_owned();
-        spec.mounts = vec![Mount::Bind { source, target, readonly: false, from_image: true }];
+        spec.mounts = vec![Mount::Bind {
+            source,
+            target,
+            readonly: false,
+            from_image: true,
+            flags: Default::default(),
+        }];
         let run = host.run(spec);
         host.runtime.remove("fill").unwrap();
         run.stdout

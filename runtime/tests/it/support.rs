@@ -247,5 +247,11 @@ pub fn make_layer(layer: &Path) {
 
 /// A bind mount that is not filled from the image.
 pub fn bind(source: impl Into<PathBuf>, target: &str, readonly: bool) -> Mount {
-    Mount::Bind { source: source.into(), target: target.to_owned(), readonly, from_image: false }
+    Mount::Bind {
+        source: source.into(),
+        target: target.to_owned(),
+        readonly,
+        from_image: false,
+        flags: Default::default(),
+    }
 }

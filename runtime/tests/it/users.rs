@@ -29,8 +29,13 @@ fn container_root_is_unprivileged_on_the_host() {
     let mut spec = host.shell("private", script);
     (spec.private_users, spec.stdin) = (true, true);
     let source = data.clone();
-    spec.mounts =
-        vec![Mount::Bind { source, target: "/data".to_owned(), readonly: false, from_image: false }];
+    spec.mounts = vec![Mount::Bind {
+        source,
+        target: "/data".to_owned(),
+        readonly: false,
+        from_image: false,
+        flags: Default::default(),
+    }];
     let key = InjectedFile {
         target: "/run/key".to_owned(),
         uid: 7,

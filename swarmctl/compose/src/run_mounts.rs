@@ -89,7 +89,7 @@ impl RunMounts {
     /// Classifies a bind mount's source, and marks the mount as local if the path is on the client's machine.
     fn resolve_path(&self, mount: &mut Node, project: &Scope<'_>) -> RunSource {
         let source = paths::clean(mount.text_of("source"));
-        let kind = MountKind::Bind { source: source.clone(), create: false };
+        let kind = MountKind::bind(source.clone());
         let is_data = Mount { kind, target: String::new(), read_only: false }.holds_data();
         let local = match as_project_path(&source, project) {
             Some(path) => path,

@@ -78,6 +78,11 @@ mod tests {
         for line in ["swarmctl up -d -V", "swarmctl compose up -d -V"] {
             let error = Cli::read(line.split(' ').map(Into::into)).unwrap_err();
             assert_eq!(error.kind(), clap::error::ErrorKind::UnknownArgument, "{line}");
+            let error = Cli::read(line.replace("-V", "--version").split(' ').map(Into::into)).unwrap_err();
+            assert!(
+                error.to_string().contains(env!("CARGO_PKG_VERSION")) && !error.use_stderr(),
+                "{line}: {error}"
+            );
         }
     }
 

@@ -71,9 +71,19 @@ pub struct StopArgs {
 
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub struct StopTimeout {
-    /// Seconds between a container's stop signal and SIGKILL; --timeout with a plain number means the same [default: the service's stop grace period]
+    /// Seconds between a container's stop signal and SIGKILL; --timeout with a plain number means the same after `compose`, and otherwise only extends the grace period [default: the service's stop grace period]
     #[arg(short = 't', long, alias = "time", value_parser = parse_seconds, value_name = "SECONDS")]
     pub stop_timeout: Option<u32>,
+    /// Like --stop-timeout, for containers whose grace period is shorter
+    #[arg(long, hide = true, value_name = "SECONDS")]
+    pub min_stop_timeout: Option<u32>,
+}
+
+impl StopTimeout {
+    /// Returns the requested seconds, of which `stop_timeout` takes precedence.
+    pub fn seconds(self) -> Option<u32> {
+        self.stop_timeout.or(self.min_stop_timeout)
+    }
 }
 
 /// Parses a number of seconds, or a duration that is rounded up to seconds.

@@ -194,7 +194,7 @@ pub struct LogDisplayArgs {
     /// Ignore case in --grep
     #[arg(short, long, requires = "grep")]
     pub ignore_case: bool,
-    /// Logs to read, including their history [default: with --grep, --since or --until, all, or output if --raw is set; otherwise the output of the listed tasks]
+    /// Logs to read, including their history [default: with --grep, all, or output if --raw is set; otherwise the output of the listed tasks]
     #[arg(long, value_enum)]
     pub source: Option<LogSource>,
     /// Show timestamps
@@ -211,7 +211,7 @@ pub struct LogDisplayArgs {
 impl LogDisplayArgs {
     /// Whether the options ask for the log history, even of a service that exists.
     pub fn searches_history(&self) -> bool {
-        self.grep.is_some() || self.since.is_some() || self.until.is_some() || self.source.is_some()
+        self.grep.is_some() || self.source.is_some()
     }
 }
 

@@ -139,6 +139,9 @@ pub struct UpArgs {
     /// Accepted for Compose compatibility; these flags only change Compose's own output and prompts
     #[arg(short = 'y', long = "quiet-pull", aliases = ["quiet-build", "no-color", "yes"], hide = true, action = clap::ArgAction::Count)]
     _ignored: u8,
+    /// Print version
+    #[arg(long, action = clap::ArgAction::Version)]
+    version: Option<bool>,
 }
 
 /// The options that make `up` show the logs until a container exits.

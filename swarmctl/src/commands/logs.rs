@@ -20,7 +20,7 @@ use crate::client::Client;
 use crate::failure::{Failure, Result};
 use crate::interrupt::wait_for_ctrl_c;
 use crate::output::{rfc3339, short_id};
-use sorter::Sorter;
+use sorter::{Sorter, TailScope};
 pub use target::LogTarget;
 use unfinished::{LineJoiner, OpenLine};
 
@@ -116,7 +116,8 @@ async fn stream_logs(
         backlog.last_entries =
             last_stored_entries(subscribe(false, Some(1)).await?.into_iter().collect()).await?;
     }
-    entries.extend(subscribe(follow, tail).await?);
+    // Only a search applies --until on the nodes, and --tail must follow it.
+    entries.extend(subscribe(follow, tail.filter(|tail| printer.until.is_none() || *tail == 0)).await?);
     let mut sorter = Sorter::default();
     let (mut joiner, mut open) = (LineJoiner::default(), OpenLine::default());
     let collected = printer.collect(&mut entries, backlog, &mut sorter, &mut joiner).await;
@@ -190,9 +191,7 @@ impl Printer<'_> {
             if self.is_shown(&entry)
                 && let Some(line) = joiner.push(entry.clone())
             {
-                // The nodes apply --tail to each task and access log. Matches and requests are counted across all.
-                let is_counted = self.options.grep.is_some() || line.access;
-                sorter.push(&line, self.format(&line), is_counted).map_err(sort_failure)?;
+                sorter.push(&line, self.format(&line), self.tail_scope(&line)).map_err(sort_failure)?;
             }
             if sorter.is_full() {
                 eprintln!(
@@ -212,6 +211,15 @@ impl Printer<'_> {
             }
         }
         Ok(())
+    }
+
+    /// The nodes apply --tail to each task and access log. Matches and requests are counted across all.
+    fn tail_scope(&self, line: &v1::LogEntry) -> TailScope {
+        match (self.options.grep.is_some() || line.access, self.until) {
+            (true, _) => TailScope::AllTasks,
+            (false, Some(_)) => TailScope::EachTask,
+            (false, None) => TailScope::Unlimited,
+        }
     }
 
     async fn print_sorted(&self, sorter: Sorter) -> Result<()> {

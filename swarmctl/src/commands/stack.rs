@@ -56,7 +56,7 @@ pub async fn down(client: &Client, mut args: DownArgs) -> Result<()> {
     args.volumes |= args.project.preview.is_some();
     // With a project name, the Compose files are not read: they may be on another machine, or deleted.
     let name = resolve_name(client, args.project.project_name.clone(), &args.project).await?;
-    if args.stop.stop_timeout.is_some() {
+    if args.stop.seconds().is_some() {
         let services = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
         let specs = services.into_iter().filter_map(|service| service.spec);
         let in_stack = specs.filter(|spec| spec.labels.get(swarm_model::Stack::LABEL) == Some(&name));

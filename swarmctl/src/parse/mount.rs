@@ -132,6 +132,8 @@ impl MountFields {
         };
         Ok(v1::Mount {
             bind_create: self.create_source,
+            bind_no_exec: false,
+            bind_no_symfollow: false,
             target: self.target,
             read_only: self.read_only,
             volume_no_copy: self.no_copy,

@@ -60,6 +60,10 @@ impl ServiceProgress {
         Self { service, has_initial_state: false, removed: false, tasks, changed_at: now, started_at: now }
     }
 
+    pub fn tasks(&self) -> impl Iterator<Item = &v1::Task> {
+        self.tasks.values()
+    }
+
     pub fn apply(&mut self, event: v1::WatchEvent, now: Instant) {
         use v1::watch_event::Event;
         match event.event {

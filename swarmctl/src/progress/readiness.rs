@@ -1,5 +1,6 @@
 //! Describes tasks that do not listen on a required port.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use swarm_model::ReadinessPolicy;
@@ -26,4 +27,18 @@ pub fn describe_closed_port(tasks: &[v1::Task]) -> Option<String> {
     };
     let reasons: Option<Vec<String>> = tasks.iter().filter(runs).map(describe_missing_port).collect();
     reasons?.into_iter().next()
+}
+
+/// Warns about each port that the running tasks of one service are ready without.
+pub fn warn_of_waived_ports(tasks: &[v1::Task]) {
+    let running = tasks.iter().filter(|task| task.desired() == v1::DesiredState::Running);
+    let ports = running.filter_map(|task| Some((&task.service_name, task.status.as_ref()?.ports.as_ref()?)));
+    let waived: BTreeSet<_> =
+        ports.flat_map(|(service, ports)| ports.waived.iter().map(move |port| (service, port))).collect();
+    for (service, port) in waived {
+        eprintln!(
+            "warning: {service} does not listen on container port {port}, so its route or published port does not \
+             work; the service counts as ready because it serves on another port"
+        );
+    }
 }

@@ -3,6 +3,7 @@
 mod identity;
 mod site;
 mod status;
+mod waived_ports;
 
 use std::time::Duration;
 
@@ -167,14 +168,12 @@ fn a_published_port_without_a_listener_blocks_nothing() {
 }
 
 #[test]
-fn a_dead_route_port_fails_a_first_deployment_unless_the_service_opts_out() {
+fn a_service_without_a_working_route_fails_a_first_deployment_unless_it_opts_out() {
     for (skips_ports, expected) in [(false, DeployResult::Failed), (true, DeployResult::Done)] {
-        let mut spec = web_spec(EntryPoint::Route, 1, GOOD);
-        spec.routes.push(route("zombie.test", "/", OTHER_PORT));
+        let mut spec = web_spec_at_port(EntryPoint::Route, OTHER_PORT, 1, GOOD);
+        spec.ports.push(published(PUBLISHED_PORT, PORT));
         spec.readiness.skips_ports = skips_ports;
-        let mut site = TestSite::new(DeployCommand::Up);
-        // The working route is served in both cases.
-        assert_eq!((site.deploy(spec), site.serves()), (expected, true));
+        assert_eq!(TestSite::new(DeployCommand::Up).deploy(spec), expected);
     }
 }
 

@@ -280,6 +280,7 @@ impl FakeRuntime {
                 Err(PrepareFailure::Transient("the registry does not answer".to_owned()))
             }
             Behaviour::WarmsUp { .. } | Behaviour::TurnsUnhealthy { .. } => Ok(Some(fast_health_check())),
+            Behaviour::Opens { has_check, .. } => Ok(has_check.then(fast_health_check)),
             Behaviour::Serves
             | Behaviour::Exits { .. }
             | Behaviour::ExitsUnready { .. }
@@ -303,6 +304,11 @@ impl FakeRuntime {
         match Behaviour::from_arguments(&assignment.spec.container.args) {
             Behaviour::Listens { port, after } => {
                 found.reachable_ports.extend((now.since(*since) >= after).then_some(port));
+            }
+            Behaviour::Opens { ports, .. } => {
+                found
+                    .reachable_ports
+                    .extend((0..8).filter(|bit| ports >> bit & 1 == 1).map(|bit: u16| 80 + bit));
             }
             Behaviour::StopsListening if now.since(*since) >= Duration::from_secs(2) => {}
             Behaviour::StopsListening => found.reachable_ports = declared(),
@@ -335,6 +341,7 @@ impl FakeRuntime {
             | Behaviour::Listens { .. }
             | Behaviour::ListensOnLoopback
             | Behaviour::StopsListening
+            | Behaviour::Opens { .. }
             | Behaviour::MissingImage
             | Behaviour::FlakyImage
             | Behaviour::CannotStart

@@ -9,12 +9,13 @@ pub mod specs;
 mod task;
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_manager_core::ManagerCore;
 use swarm_manager_core::api::AdmitNode;
 use swarm_manager_core::interface::{Event, RecoveredState};
-use swarm_model::{NodeState, Principal, Timestamp};
+use swarm_model::{Node, NodeState, Principal, Timestamp};
 
 use crate::disk::Disk;
 use crate::host::Host;
@@ -55,6 +56,23 @@ impl TestWorld {
         world.add_hosts_up_to(0);
         world.sim.managers[0].disk = Disk::with_content(disk);
         world.start(0);
+        world
+    }
+
+    /// Starts the only manager of a real cluster from its `disk`, and an agent for each of `nodes`. The manager's node
+    /// must come first.
+    pub fn with_recorded_cluster(disk: RecoveredState, nodes: &[Arc<Node>]) -> Self {
+        let mut world = Self::new(1);
+        world.sim.now = disk.latest_timestamp().expect("the log has an entry");
+        world.add_hosts_up_to(nodes.len() - 1);
+        let manager = &mut world.sim.managers[0];
+        (manager.node, manager.raft_id) = (nodes[0].id, nodes[0].raft_id.expect("the node is a manager"));
+        manager.disk = Disk::with_content(disk);
+        world.start(0);
+        nodes
+            .iter()
+            .enumerate()
+            .for_each(|(host, node)| world.start_agent(host, node.id, node.engine.clone()));
         world
     }
 

@@ -191,7 +191,7 @@ pub fn make_sidecar(spec: &mut ServiceSpec, primary: &str) {
 
 /// Puts the service's data on storage that all hosts share, with fencing on node loss.
 pub fn use_shared_storage(spec: &mut ServiceSpec) {
-    let kind = MountKind::Bind { source: "/srv/shared".to_owned(), create: false };
+    let kind = MountKind::bind("/srv/shared".to_owned());
     spec.task.container.mounts = vec![mount(kind, "/data")];
     spec.on_node_loss = Some(OnNodeLoss::Fence);
 }

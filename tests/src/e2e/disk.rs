@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, ensure};
+use rustix::fs::{FallocateFlags, fallocate};
 
 /// The size is enough for a manager's log, two checkpoints, images, containers and the free-space reserve.
 const DISK_BYTES: u64 = 768 << 20;
@@ -30,12 +31,22 @@ impl SmallDisk {
 
     /// Mounts a tmpfs as large as the machine's memory, so that hosts do not contend for one disk.
     pub fn in_memory(directory: &Path) -> anyhow::Result<Self> {
-        run(Command::new("mount").args(["-t", "tmpfs", "-o", "size=100%", "tmpfs"]).arg(directory))?;
+        Self::tmpfs(directory, "100%")
+    }
+
+    /// Mounts a tmpfs of `size`, in the syntax of `mount`.
+    pub fn tmpfs(directory: &Path, size: &str) -> anyhow::Result<Self> {
+        run(Command::new("mount")
+            .args(["-t", "tmpfs", "-o", &format!("size={size}"), "tmpfs"])
+            .arg(directory))?;
         Ok(Self { directory: directory.to_owned() })
     }
 
     pub fn fill(&self) -> anyhow::Result<()> {
-        let mut file = File::create(self.directory.join(FILLER_FILE))?;
+        let mut file = File::options().append(true).create(true).open(self.directory.join(FILLER_FILE))?;
+        // Allocating is much faster than writing, but leaves the last blocks free.
+        let step = 16 * CHUNK_BYTES as u64;
+        while fallocate(&file, FallocateFlags::empty(), file.metadata()?.len(), step).is_ok() {}
         let chunk = vec![0; CHUNK_BYTES];
         let mut size = CHUNK_BYTES;
         while size > 0 {

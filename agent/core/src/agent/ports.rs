@@ -4,11 +4,11 @@
 
 use std::sync::Arc;
 
-use swarm_model::{TaskId, TaskState, TaskStatus, Timestamp};
+use swarm_model::{HealthState, TaskId, TaskState, TaskStatus, Timestamp};
 
 use super::AgentCore;
 use crate::interface::Operation;
-use crate::port_watch::{LISTEN_GRACE_PERIOD, Listeners, StartupStage};
+use crate::port_watch::{LISTEN_GRACE_PERIOD, Listeners, ScanContext, StartupStage};
 use crate::task::{TaskPhase, status};
 use crate::timers::Timer;
 
@@ -27,7 +27,9 @@ impl AgentCore {
         let entry = self.tasks.get_mut(&task).filter(|it| it.phase == TaskPhase::Running);
         let Some(entry) = entry.filter(|it| it.status.pid == Some(pid)) else { return };
         let (age, watched) = (entry.run_time(now).unwrap_or_default(), entry.assignment.watched_ports());
-        entry.ports.record_scan(found, &entry.assignment, age);
+        let health = entry.readiness.as_ref().and_then(|readiness| readiness.health());
+        let (is_healthy, is_starting) = (health == Some(HealthState::Healthy), entry.awaits_ports);
+        entry.ports.record_scan(found, &entry.assignment, ScanContext { age, is_healthy, is_starting });
         if let Some(delay) = entry.ports.next_scan_delay(&entry.assignment, age) {
             self.timers.set(Timer::ScanPorts(task), now + delay);
         }
@@ -46,7 +48,7 @@ impl AgentCore {
     pub(super) fn on_checks_passed(&mut self, now: Timestamp, task: TaskId) {
         let Some(entry) = self.tasks.get_mut(&task) else { return };
         entry.ports.stage = StartupStage::Passed;
-        if entry.ports.are_all_open(&entry.assignment.required_ports) {
+        if entry.ports.is_ready(&entry.assignment) {
             self.mark_running_if_listening(now, task);
         } else {
             self.timers.set(Timer::ScanPorts(task), now);
@@ -55,7 +57,7 @@ impl AgentCore {
 
     fn mark_running_if_listening(&mut self, now: Timestamp, task: TaskId) {
         let Some(entry) = self.tasks.get_mut(&task) else { return };
-        if !entry.ports.are_all_open(&entry.assignment.required_ports) {
+        if !entry.ports.is_ready(&entry.assignment) {
             return;
         }
         if std::mem::take(&mut entry.awaits_ports) {

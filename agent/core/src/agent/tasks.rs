@@ -82,7 +82,9 @@ impl AgentCore {
         };
         let ports_changed = (&entry.assignment.ports, &entry.assignment.route_ports)
             != (&assignment.ports, &assignment.route_ports);
-        let needs_scan = ports_changed || entry.assignment.required_ports != assignment.required_ports;
+        let needs_scan = ports_changed
+            || (&entry.assignment.required_ports, &entry.assignment.waivable_ports)
+                != (&assignment.required_ports, &assignment.waivable_ports);
         let kept_files = entry.assignment.keeps_files;
         if entry.apply_assignment(assignment) {
             if kept_files && !entry.assignment.keeps_files && entry.status.state.is_final() {

@@ -30,7 +30,13 @@ pub(super) struct RunMounts {
 
 impl RunMounts {
     fn bind(&mut self, source: PathBuf, target: String, readonly: bool) {
-        self.mounts.push(Mount::Bind { source, target, readonly, from_image: false });
+        self.mounts.push(Mount::Bind {
+            source,
+            target,
+            readonly,
+            from_image: false,
+            flags: Default::default(),
+        });
     }
 
     fn add_socket(&mut self, socket: SshSocket, target: String) -> Result<(), StepError> {

@@ -106,6 +106,7 @@ any_command! {
     FinishRestore => checked_by_command,
     UpdateVolume => update_volume,
     SetVolumeHostPath => deny,
+    SetFallbackFiles => deny,
     RemoveVolume => remove_volume,
     RemoveCopy => remove_copy,
     SetBackups => set_backups,

@@ -17,7 +17,6 @@ use swarm_model::{
 
 use super::node::{NewNode, new_node};
 use super::ports::reserved_ports;
-use super::stack::CONTAINER_DEFAULTS_FORMAT;
 use super::{Admission, AdmissionDecision, AdmittedCommand, Claims, Command, CommandSubject};
 use crate::store::{Action, addresses};
 use crate::views::{ApiError, ClusterView, ResourceKind, lookup};
@@ -27,6 +26,9 @@ pub use proxy::SetProxy;
 /// The allowed range for the time that a node may be unresponsive before its tasks are replaced.
 const NODE_TIMEOUT_RANGE: std::ops::RangeInclusive<Duration> =
     Duration::from_secs(1)..=Duration::from_secs(24 * 60 * 60);
+
+/// The first state format that stores `no_new_privileges`.
+const NO_NEW_PRIVILEGES_FORMAT: u32 = 13;
 
 /// The maximum number of paths that deployers may mount. Each path is limited to the kernel's `PATH_MAX`.
 const MAX_BIND_PATHS: usize = 256;
@@ -387,7 +389,7 @@ impl Admission<'_> {
 
     /// Clears `no_new_privileges` while older nodes exist: they cannot store it, but always apply it anyway.
     pub(super) fn drop_implied_privilege_option(&self, spec: &mut Arc<ServiceSpec>) {
-        if spec.task.container.no_new_privileges && self.store.state_format() < CONTAINER_DEFAULTS_FORMAT {
+        if spec.task.container.no_new_privileges && self.store.state_format() < NO_NEW_PRIVILEGES_FORMAT {
             Arc::make_mut(spec).task.container.no_new_privileges = false;
         }
     }

@@ -34,9 +34,6 @@ const MAX_STACKS: usize = 10_000;
 const MAX_STACK_SERVICES: usize = 500;
 const MAX_OTHER_OBJECTS: usize = 1_000;
 
-/// The first state format with the container options that `swarmctl up` sets by default.
-pub(super) const CONTAINER_DEFAULTS_FORMAT: u32 = 13;
-
 /// The desired state of a stack. The specs have already passed the checks that need no cluster state.
 #[derive(Debug, Clone)]
 pub struct StackSpec {
@@ -91,7 +88,7 @@ impl Command for DeployStack {
         validate_stack_spec(&self.spec)?;
         admission.check_stack_version(&self.spec.name, self.version)?;
         let preview = preview::admit(admission, &mut self)?;
-        older_client::check(admission.store, &self)?;
+        let client_format = older_client::check(admission.store, &self)?;
         let kept_mounts = data_rule::deployment::protect_data(admission, &mut self)?;
         let Self { spec, dry_run, keep_removed, keep_services, keep_failed, backups, .. } = self;
         if admission.store.stack(&spec.name).is_none() && admission.store.stacks().len() >= MAX_STACKS {
@@ -99,11 +96,9 @@ impl Command for DeployStack {
             return Err(ApiError::TooLarge { subject: "the number of stacks", size: limit + 1, limit });
         }
         let StackSpec { name, mut services, networks, volumes, files } = spec;
-        let has_older_nodes = admission.store.state_format() < CONTAINER_DEFAULTS_FORMAT;
+        let format = admission.store.state_format();
         let mut trial = DeploymentBuilder::new(admission, name);
-        if has_older_nodes {
-            trial.warnings.extend(services.iter_mut().filter_map(ServiceSpec::drop_container_defaults));
-        }
+        trial.warnings.extend(services.iter_mut().flat_map(|spec| spec.adapt_to_format(format)));
         trial.remove_services(&services, |name| {
             keep_removed || keep_services.iter().any(|kept| kept == name)
         })?;
@@ -126,7 +121,9 @@ impl Command for DeployStack {
             }
         }
         let files = trial.with_kept_files(files);
-        let revision = StackRevision { services, networks, volumes, files, ..trial.new_revision() };
+        let client_formats = trial.client_formats(&services, client_format);
+        let revision =
+            StackRevision { services, networks, volumes, files, client_formats, ..trial.new_revision() };
         trial.finish(FinishOptions {
             dry_run,
             keep_failed,
@@ -152,6 +149,7 @@ impl Command for RemoveStack {
         let stack = Arc::clone(lookup::stack(admission.store, &self.name)?);
         let mut trial = DeploymentBuilder::new(admission, self.name);
         trial.remove_services(&[], |_| false)?;
+        trial.remove_fallback_files()?;
         if stack.preview.is_some() {
             trial.remove_preview_objects();
         } else if self.remove_volumes {

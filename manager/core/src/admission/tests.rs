@@ -392,7 +392,7 @@ fn a_docker_socket_mount_is_restricted_unless_an_earlier_release_stored_it() {
     use swarm_model::DockerApiAccess::{Admin, Restricted};
     use swarm_model::{Mount, MountKind};
     let web = |source: &str, access| {
-        let kind = MountKind::Bind { source: source.to_owned(), create: false };
+        let kind = MountKind::bind(source.to_owned());
         let mut web = spec("web");
         web.task.container.mounts = vec![Mount { kind, target: "/s".to_owned(), read_only: true }];
         web.task.container.docker_api = access;

@@ -1,10 +1,15 @@
 //! Volumes that are backed by a host path. Such a volume needs the permissions of a bind mount of that path.
 
-use swarm_model::{OperatorRole, Volume, VolumeHostPath, VolumeScope};
+use std::collections::BTreeMap;
+
+use swarm_model::{FallbackFile, FallbackFiles, OperatorRole, Volume, VolumeHostPath, VolumeScope};
 
 use super::{Admission, AdmissionDecision, AdmittedCommand, Command, CommandSubject};
 use crate::store::Action;
 use crate::views::{ApiError, VolumeView, lookup};
+
+/// The total size of all fallback files. Every manager holds them in memory.
+const MAX_FALLBACK_BYTES: u64 = 128 << 20;
 
 /// Backs a volume with a host path. No data is copied or deleted.
 #[derive(Debug, Clone)]
@@ -37,6 +42,44 @@ impl Command for SetVolumeHostPath {
         }
         let claims = admission.claim_mounting_services(&[name.clone()].into());
         let actions = vec![Action::SetVolumeHostPath { volume: name, directory }];
+        Ok(AdmissionDecision::Propose(AdmittedCommand { actions, claims, subject }))
+    }
+}
+
+/// Stores a copy of a volume's host path, or removes the copy if `files` is empty. No service changes.
+#[derive(Debug, Clone)]
+pub struct SetFallbackFiles {
+    pub volume: String,
+    pub files: BTreeMap<String, FallbackFile>,
+}
+
+impl Command for SetFallbackFiles {
+    type Response = VolumeView;
+
+    fn admit(self, admission: &mut Admission<'_>) -> Result<AdmissionDecision, ApiError> {
+        let Self { volume: name, files } = self;
+        let volume = lookup::volume(admission.store, &name)?;
+        admission.check_not_removed(volume)?;
+        let subject = CommandSubject::Volume(name.clone());
+        if volume.fallback_files.as_ref().map_or(files.is_empty(), |stored| stored.files == files) {
+            return Ok(AdmissionDecision::AlreadyDone(subject));
+        }
+        let lacks_path = volume.current_host_path().is_none() && !files.is_empty();
+        let defect = lacks_path.then(|| "the volume is not backed by a host path".to_owned());
+        if let Some(reason) = defect.or_else(|| FallbackFiles::defect(&files)) {
+            return Err(ApiError::FailedPrecondition(format!(
+                "cannot store the fallback files of volume {name}: {reason}"
+            )));
+        }
+        let others = admission.store.volumes().filter(|it| it.name != name);
+        let stored = others.filter_map(|it| it.fallback_files.as_ref()).map(|it| &it.files);
+        let size = stored.chain([&files]).map(FallbackFiles::size_bytes).sum();
+        if size > MAX_FALLBACK_BYTES {
+            let subject = "the total size in bytes of all fallback files";
+            return Err(ApiError::TooLarge { subject, size, limit: MAX_FALLBACK_BYTES });
+        }
+        let claims = admission.claim_mounting_services(&[name.clone()].into());
+        let actions = vec![Action::SetFallbackFiles { volume: name, files }];
         Ok(AdmissionDecision::Propose(AdmittedCommand { actions, claims, subject }))
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use swarm_model::{
     Assignment, AssignmentsDelta, DesiredState, ManagerMessage, MountKind, NetworkId, NodeId, PortMode,
-    PortSpec, Service, ServiceId, TableVersion, Task, TaskId, TaskNetwork, TaskSpec,
+    PortSpec, Service, ServiceId, TableVersion, Task, TaskId, TaskNetwork, TaskSpec, WaivablePorts,
 };
 
 use super::image_pulls::ImagePulls;
@@ -159,8 +159,10 @@ impl Assignments {
                 spec
             }
         };
+        let spec = store.with_fallback_files(&spec, node).map_or(spec, Arc::new);
         // A sidecar has the addresses of its primary task.
         let address_owner = task.network_of.and_then(|primary| store.task(primary)).unwrap_or(task);
+        let required_ports = required_ports(store, service, task);
         Some(Assignment {
             task: task.id,
             service: service.id,
@@ -182,7 +184,8 @@ impl Assignments {
             network_of: task.network_of,
             earlier_restarts: task.restarts,
             route_ports: route_backends::proxy_target_ports(service, task, store),
-            required_ports: required_ports(store, service, task),
+            waivable_ports: waivable_ports(store, service, task, &required_ports),
+            required_ports,
             keeps_files: keeps_writable_layer(store, service, task),
             can_sleep: self.sleeping_candidates.contains(&service.id)
                 && is_equivalent(service, task.revision),
@@ -214,6 +217,19 @@ fn required_ports(store: &Store, service: &Service, task: &Task) -> BTreeSet<u16
         ports.extend(&task.inherited_ports & &store.readiness_ports(&service.spec));
     }
     ports
+}
+
+/// A route that worked is never waived, and neither is a port that serves forward authentication.
+fn waivable_ports(store: &Store, service: &Service, task: &Task, required: &BTreeSet<u16>) -> WaivablePorts {
+    if required.is_empty() {
+        return WaivablePorts::default();
+    }
+    // A sidecar may be the listener for the routes of its primary service.
+    let primary = service.spec.primary_service().and_then(|name| store.service_by_name(name));
+    let mut routed = route_backends::task_route_ports(service, task);
+    routed.extend(primary.into_iter().flat_map(|primary| primary.spec.route_ports()));
+    let others = required - &store.auth_ports(&primary.map_or(service, |it| it).spec.name);
+    WaivablePorts { routes: &(&others & &routed) - &task.inherited_ports, published: &others - &routed }
 }
 
 fn volume_epochs(store: &Store, spec: &TaskSpec) -> impl Iterator<Item = (String, u64)> {

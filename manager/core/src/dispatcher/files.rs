@@ -154,6 +154,9 @@ impl NodeFiles {
                 continue;
             }
             let content = self.needed_files.get_mut(&file).and_then(|needed| {
+                if let Some(fallback) = store.fallback_file(&file) {
+                    return Some(fallback);
+                }
                 let (number, version) =
                     store.file_by_name(file.kind, &file.name)?.resolve_version(file.version)?;
                 needed.sent_version = number;
@@ -175,7 +178,9 @@ impl TaskFiles {
         let runs = task.outcome.is_none() && task.desired <= DesiredState::Running;
         let service = store.service_record(task.service).filter(|_| runs);
         let spec = service.and_then(|record| record.service.task_spec(task.revision));
-        let files = spec.map_or(&[][..], |spec| &spec.container.files);
+        let with_fallback =
+            spec.zip(task.node).and_then(|(spec, node)| store.with_fallback_files(spec, node));
+        let files = with_fallback.as_ref().or(spec).map_or(&[][..], |spec| &spec.container.files);
         Self { task: task.id, files: files.iter().map(|usage| usage.file.clone()).collect() }
     }
 

@@ -94,6 +94,7 @@ impl ImagePulls {
             earlier_restarts: 0,
             route_ports: [].into(),
             required_ports: [].into(),
+            waivable_ports: Default::default(),
             keeps_files: false,
             can_sleep: false,
             settings_version: 0,

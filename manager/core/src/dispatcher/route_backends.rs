@@ -282,3 +282,13 @@ pub(super) fn proxy_target_ports(service: &Service, task: &Task, store: &Store) 
 pub(crate) fn pre_update_ports(service: &Service) -> BTreeSet<u16> {
     service.spec.routes.iter().filter_map(|route| pre_update_port(service, route)).collect()
 }
+
+/// Returns the current ports of the routes that reached a task of `revision` on one of the `open` ports.
+pub(crate) fn moved_route_ports(service: &Service, revision: u64, open: &BTreeSet<u16>) -> BTreeSet<u16> {
+    let revision = newest_equivalent_revision(service, revision);
+    let worked = |route: &&Route| {
+        let before = [port_in_revision(service, route, revision), pre_update_port(service, route)];
+        before.iter().flatten().any(|port| open.contains(port))
+    };
+    service.spec.routes.iter().filter(worked).map(|route| route.port).collect()
+}

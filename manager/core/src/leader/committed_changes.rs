@@ -63,7 +63,10 @@ impl Leader {
                 store.file(*id).into_iter().for_each(|it| self.dispatcher.file_changed(it, store))
             }
             StoreChange::Certificate(host) => self.dispatcher.certificate_changed(host),
-            StoreChange::Volumes(names) => self.planner.volumes_changed(names, &mut self.observed, store),
+            StoreChange::Volumes(names) => {
+                self.dispatcher.volumes_changed(names, store);
+                self.planner.volumes_changed(names, &mut self.observed, store);
+            }
             StoreChange::Image(name) => cx.change_tracker.mark_changed(name.clone()),
             StoreChange::ImageRemoved(name) => {
                 cx.change_tracker.record_removal(Change::ImageRemoved(name.clone()))

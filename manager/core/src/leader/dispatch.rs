@@ -190,7 +190,7 @@ impl Dispatcher {
 
     pub fn observed_pull(&self, task: TaskId) -> Option<ObservedStatus<'_>> {
         let (status, since) = self.assignments.image_pulls.for_task(task)?.status.as_ref()?;
-        Some(ObservedStatus { status, since: *since, ran_since: None, crash: None })
+        Some(ObservedStatus { status, since: *since, ran_since: None, crash: None, open_ports: None })
     }
 
     /// Handles the status of an image pull, or of a task that the node must remove because it is not assigned to it.

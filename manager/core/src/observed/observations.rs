@@ -1,6 +1,6 @@
 //! The newest status that agents reported for each task. It is kept only in memory.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use swarm_model::{
@@ -21,6 +21,8 @@ pub(crate) struct ObservedTask {
     pub health_since: Timestamp,
     /// The last exit of the task's container, if that was a failure and the container is restarted in place.
     pub crash: Option<Crash>,
+    /// The open ports of the last status that had any. A final status has none.
+    pub last_open_ports: BTreeSet<u16>,
 }
 
 /// A container failure after which the agent restarts the same task. Times are by the leader's clock.
@@ -118,9 +120,12 @@ impl TaskObservations {
         let ran = status.run_duration.take();
         let running_since = ran.or(runs.then_some(Duration::ZERO)).map(|ran| now - ran);
         let since = running_since.filter(|_| runs).unwrap_or(now);
+        let last_open_ports = status.ports.as_ref().map(|it| it.open_ports.clone()).unwrap_or_default();
         let Some(known) = self.tasks.get_mut(&task) else {
             let crash = Crash::from_status(&status, ran, since, None);
-            self.tasks.insert(task, ObservedTask { status, since, running_since, health_since: now, crash });
+            let first =
+                ObservedTask { status, since, running_since, health_since: now, crash, last_open_ports };
+            self.tasks.insert(task, first);
             return StatusChange::Advanced;
         };
         let count = |status: &TaskStatus| status.restarts.map_or(0, |restarts| restarts.count);
@@ -137,6 +142,9 @@ impl TaskObservations {
         }
         if (status.health, status.is_paused) != (known.status.health, known.status.is_paused) {
             known.health_since = now;
+        }
+        if !last_open_ports.is_empty() {
+            known.last_open_ports = last_open_ports;
         }
         known.status = status;
         if !advanced {

@@ -119,6 +119,8 @@ pub struct ObservedStatus<'a> {
     pub ran_since: Option<Timestamp>,
     /// The container's last exit, if it was a failure and the container is restarted in place.
     pub crash: Option<Crash>,
+    /// The checked ports that the task has listened on, also after it has ended.
+    pub open_ports: Option<&'a BTreeSet<u16>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

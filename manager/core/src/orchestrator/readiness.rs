@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use swarm_model::{DesiredState, HealthState, TaskId, UpdateOrder};
+use swarm_model::{DesiredState, HealthState, Route, TaskId, UpdateOrder};
 
 use super::NodeCondition;
 use super::plan_builder::PlanBuilder;
@@ -72,16 +72,25 @@ pub(super) fn missing_route_port_reason<'a>(slot: &Slot<'a>, target: &TargetSpec
     if target.phase() != UpdatePhase::Updating || !spec.checks_ports() || spec.routes.is_empty() {
         return None;
     }
-    let before = target.service.revisions.get(&target.update_status()?.from_revision)?.route_ports();
-    let added = &spec.route_ports() - &before;
+    let before = target.service.revisions.get(&target.update_status()?.from_revision)?;
+    let added = &spec.route_ports() - &before.route_ports();
     let current = slot.current_task(target);
     if added.is_empty() || current.is_some_and(|it| it.node_condition == NodeCondition::Unplaced) {
         return None;
     }
-    match current.filter(|it| it.is_running()).and_then(|it| it.observed) {
-        Some(it) => added.iter().any(|port| it.status.lacks_listener(*port)).then_some(&it.status.message),
-        None => Some("no task is running"),
-    }
+    let Some(observed) = current.filter(|it| it.is_running()).and_then(|it| it.observed) else {
+        return Some("no task is running");
+    };
+    let status = observed.status;
+    // The agent waives a new port whenever another route works, also if the route worked at its previous port.
+    let worked = |route: &Route| {
+        let mut old = before.routes.iter().filter(|it| it.has_backends() && it.has_same_address(route));
+        old.any(|old| !status.lacks_listener(old.port))
+    };
+    let is_missing = |route: &Route| {
+        status.needs_listener(route.port) || status.lacks_listener(route.port) && worked(route)
+    };
+    spec.routes.iter().any(|it| added.contains(&it.port) && is_missing(it)).then_some(&status.message)
 }
 
 /// Returns the status message of a new task that lacks a required port, and its time limit to open the port. The task

@@ -15,7 +15,7 @@ const MAX_REASON_BYTES: usize = 1024;
 /// Records the outcome of each task whose agent reported a final state or whose node is gone.
 pub(super) fn record_outcomes(slot: &mut Slot<'_>, service: &Service, builder: &mut PlanBuilder<'_>) {
     for task in slot.tasks.iter_mut().filter(|task| task.outcome.is_none()) {
-        if let Some(outcome) = reported_outcome(task) {
+        if let Some(outcome) = reported_outcome(task, service) {
             task.finish(outcome, builder);
             continue;
         }
@@ -47,7 +47,7 @@ pub(super) fn record_outcomes(slot: &mut Slot<'_>, service: &Service, builder: &
     });
 }
 
-fn reported_outcome(task: &SlotTask<'_>) -> Option<Outcome> {
+fn reported_outcome(task: &SlotTask<'_>, service: &Service) -> Option<Outcome> {
     let observed = task.observed.filter(|observed| observed.status.state.is_final())?;
     if task.node_condition == NodeCondition::Unknown || task.primary_state == PrimaryState::Exiting {
         return None;
@@ -68,7 +68,11 @@ fn reported_outcome(task: &SlotTask<'_>) -> Option<Outcome> {
         }
         state => (state, reported_cause(status)),
     };
+    let routes = service.revisions.values().flat_map(|spec| &spec.routes).map(|route| route.port);
+    let open_ports = observed.open_ports.filter(|_| observed.ran_since.is_some());
     Some(Outcome {
+        served_ports: open_ports
+            .map_or_else(Default::default, |open| routes.filter(|it| open.contains(it)).collect()),
         exit_code: status.exit_code,
         oom_killed: status.oom_killed,
         ran_since: observed.ran_since,

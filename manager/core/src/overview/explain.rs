@@ -343,6 +343,12 @@ fn service_facts(
     let limit = task.limits.memory_bytes.map_or_else(String::new, format_size);
     let constraints = task.placement.constraints.iter().map(ToString::to_string);
     let data = match view.store.single_node_volumes(&service.spec).next() {
+        Some(volume) if view.store.has_failed_over(&service.spec) => {
+            format!(
+                "the files of the last deployment, because the node of volume {} is unavailable",
+                volume.name
+            )
+        }
         Some(volume) => {
             let node = volume.owner.node.and_then(|node| view.store.node(node));
             node.map_or_else(String::new, |node| format!("volume {} on {}", volume.name, node_name(node)))

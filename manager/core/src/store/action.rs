@@ -369,6 +369,11 @@ pub(crate) enum Action {
         volume: String,
         directory: swarm_model::VolumeHostPath,
     },
+    /// Stores a copy of the volume's host path, or removes the copy if `files` is empty.
+    SetFallbackFiles {
+        volume: String,
+        files: std::collections::BTreeMap<String, swarm_model::FallbackFile>,
+    },
     SetWarmCopies {
         volume: String,
         copies: u32,

@@ -294,6 +294,7 @@ impl Store {
             Action::AbortMove { id, reason } => {
                 Ok(StoreChange::Volumes(self.abort_move(stamp.index, id, &reason)))
             }
+            Action::SetFallbackFiles { volume, files } => self.set_fallback_files(stamp, volume, files),
             Action::SetVolumeHostPath { volume, directory } => {
                 self.set_volume_host_path(stamp, volume, directory)
             }

@@ -44,6 +44,8 @@
 //!   inherited ports; permanent start failures; outcomes of stack revisions; host names of slots; addresses of single
 //!   replicas; restored and rotated versions of secrets and configs; the last mounts of volumes; typed audit events
 //!   and failure causes; route rules; proxy settings; DNS-01, external account binding and renewal information.
+//! - 15: fallback files of host paths; `noexec` and `nosymfollow` for bind mounts; the releases that deployed a
+//!   stack's services; the route ports that a finished task served.
 
 #[macro_use]
 mod macros;
@@ -182,6 +184,7 @@ enums! {
         #[since(3, "volumes")] FinishMove { id },
         #[since(3, "volumes")] AbortMove { id, reason },
         #[since(14, "volumes backed by a host path")] SetVolumeHostPath { volume, directory },
+        #[since(15, "fallback files")] SetFallbackFiles { volume, files },
         #[since(7, "--warm-copy")] SetWarmCopies { volume, copies },
         #[since(7, "--warm-copy")] AddCopy { volume, node },
         #[since(7, "--warm-copy")] DropCopy { volume, node },
@@ -281,6 +284,7 @@ structs! {
     Hook { command, timeout }
     ImageRef { name, digest, source }
     Mount { kind, target, read_only }
+    BindFlags { no_exec, no_symfollow }
     Ulimit { name, soft, hard }
     Limits { cpu_nanos, memory_bytes, pids, #[since(3, "--limit-disk")] disk_bytes }
     Resources { cpu_nanos, memory_bytes }
@@ -335,7 +339,7 @@ enums! {
     Command { Exec(arguments), Shell(line) }
     PullSource { Registry, Cluster }
     MountKind {
-        Bind { source, #[since(13, "bind-create-src")] create },
+        Bind { source, #[since(13, "bind-create-src")] create, #[since(15, "noexec and nosymfollow for a bind volume")] flags },
         Volume {
             #[since(9, "a dot in a volume's name", has_dots)] name,
             #[since(4, "volume-nocopy")] no_copy,
@@ -389,7 +393,8 @@ structs! {
     Outcome {
         state, exit_code, oom_killed, reason, at, ran_since,
         #[since(14, "permanent start failures")] is_unstartable,
-        #[since(14, "typed failure causes")] cause
+        #[since(14, "typed failure causes")] cause,
+        #[since(15, "served ports")] served_ports
     }
 }
 enums! {
@@ -475,6 +480,7 @@ structs! {
         #[since(7, "--warm-copy")] copies,
         #[since(7, "--warm-copy")] failover,
         #[since(14, "volumes backed by a host path")] host_path,
+        #[since(15, "fallback files")] fallback_files,
         #[since(13, "cluster restore with warm (standby) volume copies")] owner_unverified,
         #[since(14, "the last mounts of volumes")] unmounts,
         #[since(14, "a volume with driver options")] driver_options
@@ -482,6 +488,8 @@ structs! {
     RemovedBinds { service, sources, slot_nodes }
     Unmount { service, stack, mount, at, is_service_removed, slot_nodes }
     VolumeHostPath { node, path, is_file }
+    FallbackFiles { version, files }
+    FallbackFile { content, uid, gid, mode }
     WarmCopy { id, dropped }
     Failover { from, at, lost_at, copied_at }
     BackupSchedule {
@@ -544,7 +552,8 @@ structs! {
     StackRevision {
         at, by, summary, rollback_to, services, networks, volumes, files,
         #[since(14, "outcomes in stack history")] outcome,
-        #[since(14, "typed changes in stack history")] changes
+        #[since(14, "typed changes in stack history")] changes,
+        #[since(15, "")] client_formats
     }
     StackChange { action, kind, name, fields, tasks }
     FieldChange { field, before, after }

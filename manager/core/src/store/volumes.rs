@@ -3,6 +3,7 @@
 //! A single volume has one owner, and tasks may mount it only on that node. Volumes that a service mounts together must
 //! be on the same node, so a volume without an owner goes to the node of any volume that it is linked to.
 
+mod fallback;
 mod ownership;
 
 use std::collections::BTreeSet;
@@ -26,7 +27,7 @@ pub(crate) fn volumes_of_slot(spec: &ServiceSpec, slot: u32) -> impl Iterator<It
 /// The nodes on which a spec's tasks may run, given its volumes that exist on only one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum VolumeLocation {
-    /// The spec mounts no volume that is tied to one node.
+    /// The spec mounts no volume that is tied to one node, or fallback files stand in for those volumes.
     Anywhere,
     /// The volumes have no owner yet. The first task that mounts one of them determines the owner.
     Undecided,
@@ -55,7 +56,7 @@ impl Store {
 
     pub fn volume_location(&self, spec: &ServiceSpec) -> VolumeLocation {
         let mut volumes = self.single_node_volumes(spec).peekable();
-        if volumes.peek().is_none() {
+        if volumes.peek().is_none() || self.has_failed_over(spec) {
             return VolumeLocation::Anywhere;
         }
         if self.single_node_volumes(spec).any(|volume| volume.is_in_transit()) {
@@ -76,7 +77,7 @@ impl Store {
 
     /// Lists the data that exists on only one node, by display name: volumes (mounted or not) and other data of slots.
     pub fn data_by_node(&self) -> impl Iterator<Item = (NodeId, String)> {
-        let volumes = self.volumes().filter(|volume| !volume.removed);
+        let volumes = self.volumes().filter(|volume| !volume.removed && !self.is_replaceable(volume));
         let volumes = volumes.flat_map(|volume| {
             let per_node_copies =
                 volume.nodes.iter().copied().filter(|_| volume.scope != VolumeScope::Single);

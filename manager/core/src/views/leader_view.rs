@@ -125,6 +125,7 @@ impl LeaderView<'_> {
 
     fn data_owners(&self, service: &Service) -> BTreeMap<u32, DataOwner> {
         match self.store.single_node_volumes(&service.spec).next() {
+            Some(_) if self.store.fallback_home(&service.spec).is_some() => BTreeMap::new(),
             Some(volume) => (1..=service.replicas()).map(|slot| (slot, volume.owner)).collect(),
             None if service.spec.keeps_data() => service.data.clone(),
             None => BTreeMap::new(),
@@ -134,6 +135,9 @@ impl LeaderView<'_> {
     fn colocation_reason(&self, service: &Service) -> Option<String> {
         let volume =
             self.store.single_node_volumes(&service.spec).next().filter(|_| service.replicas() > 1)?;
+        if self.store.has_failed_over(&service.spec) {
+            return None;
+        }
         let node = volume.owner.node.and_then(|node| self.store.node(node));
         let location = node.map_or("one node", |node| &node.engine.hostname);
         let name = &volume.name;

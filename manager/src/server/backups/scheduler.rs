@@ -104,7 +104,7 @@ impl Operations {
                     running.values().filter(|(_, started_at)| started_at.elapsed() < SLOW_BACKUP_AGE).count();
                 let mut members = group_of((volume, schedule), &volumes, &users);
                 let is_retry = schedule.failure.is_some();
-                let has_partners = members.len() > 1;
+                let set_size = members.len();
                 members.truncate(if is_retry { 1 } else { MAX_BACKUP_GROUP });
                 if schedule.overdue_by(now) > Some(MAX_PARTNER_WAIT) {
                     members.retain(|(it, _)| it.name == volume.name || !running.contains_key(&it.name));
@@ -115,12 +115,13 @@ impl Operations {
                     continue;
                 }
                 let is_regular = !is_retry && schedule.overdue_by(now).is_some();
-                let group = v1::BackupGroup { id: rand::random(), size: members.len() as u32 };
+                let (size, incomplete) = (members.len() as u32, members.len() < set_size);
+                let group = v1::BackupGroup { id: rand::random(), size, incomplete, first: false };
                 for (member, schedule) in members {
                     let name = member.name.clone();
                     match (is_regular, is_retry) {
                         (true, _) => drop(recoveries.remove(&name)),
-                        (false, true) if !has_partners => {}
+                        (false, true) if set_size == 1 => {}
                         (false, true) => drop(recoveries.entry(name).or_insert(Recovery::RetriedAlone)),
                         (false, false) => drop(recoveries.insert(name, Recovery::Regrouped)),
                     }

@@ -49,6 +49,7 @@ impl Operations {
                 retention: (last > 0).then_some(Retention { last, daily, weekly }),
                 recipients: settings.recipients.clone(),
                 expected_bytes: archive.len() as u64,
+                is_incomplete: false,
             };
             let mut worker = Worker::start(&Job { destination, name: directory(&cluster), task }).await?;
             for chunk in archive.chunks(CHUNK_BYTES) {

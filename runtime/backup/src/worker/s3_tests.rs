@@ -50,7 +50,13 @@ impl Client {
     fn put(&self, second: u64, keep: u32, archive: &[u8]) -> io::Result<Backup> {
         let (at_micros, retention) =
             (second * 1_000_000, Some(Retention { last: keep, ..Retention::default() }));
-        let task = BackupOperation::Put { at_micros, retention, recipients: Vec::new(), expected_bytes: 0 };
+        let task = BackupOperation::Put {
+            at_micros,
+            retention,
+            recipients: Vec::new(),
+            expected_bytes: 0,
+            is_incomplete: false,
+        };
         let created: PutResult = serde_json::from_slice(&self.run(task, archive, FrameKind::End)?[0])?;
         assert_eq!(created.undeleted, None);
         Ok(created.backup)

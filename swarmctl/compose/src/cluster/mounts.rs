@@ -18,7 +18,7 @@ pub fn add(it: &mut ServiceDraft, node: &Node) -> Result<(), Error> {
             it.local_mounts.push(LocalMount { source, target, read_only, position: node.position.clone() });
             return Ok(());
         }
-        "bind" => MountKind::Bind { create: creates_source(node), source },
+        "bind" => MountKind::Bind { create: creates_source(node), source, flags: Default::default() },
         "volume" if source.is_empty() => MountKind::Anonymous { no_copy },
         "volume" => {
             let Some(shared) = it.shared.volumes.get(&source).cloned() else {

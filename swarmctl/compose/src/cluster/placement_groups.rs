@@ -138,7 +138,7 @@ impl<'a> ColocationInputs<'a> {
     }
 
     fn add_bind(&mut self, path: &str, mount: &Node) {
-        let kind = MountKind::Bind { source: path.to_owned(), create: false };
+        let kind = MountKind::bind(path.to_owned());
         let holds_data = Mount { kind, target: String::new(), read_only: false }.holds_data();
         // Services exchange sockets through directories in `/run`.
         let is_socket_directory = creates_source(mount)

@@ -12,23 +12,33 @@ const MAX_MEMORY_BYTES: usize = 16 << 20;
 /// The maximum number of temporary files, which also caps their disk space at about 2 GiB.
 const MAX_SPILL_FILES: usize = 128;
 
+/// The lines among which a line must be one of the last, for the limit of [`Sorter::finish`].
+#[derive(Clone, Copy)]
+pub enum TailScope {
+    Unlimited,
+    AllTasks,
+    EachTask,
+}
+
+/// The counter of lines that have no limit.
+const UNLIMITED: u64 = 0;
+
 /// A formatted line. The field order is the sort order.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SortableLine {
     at_micros: u64,
     task_index: u64,
     sequence: u64,
-    /// Whether the line counts towards the limit of [`Sorter::finish`].
-    is_counted: bool,
+    /// The key of the line's count in [`Sorter::counted_lines`].
+    counter: u64,
     pub stderr: bool,
     pub text: Vec<u8>,
 }
 
 impl SortableLine {
     fn write(&self, to: &mut impl Write) -> io::Result<()> {
-        let (is_counted, stderr, length) =
-            (self.is_counted.into(), self.stderr.into(), self.text.len() as u64);
-        for number in [self.at_micros, self.task_index, self.sequence, is_counted, stderr, length] {
+        let (stderr, length) = (self.stderr.into(), self.text.len() as u64);
+        for number in [self.at_micros, self.task_index, self.sequence, self.counter, stderr, length] {
             to.write_all(&number.to_le_bytes())?;
         }
         to.write_all(&self.text)
@@ -40,17 +50,10 @@ impl SortableLine {
         }
         let mut header = [[0; 8]; 6];
         from.read_exact(header.as_flattened_mut())?;
-        let [at_micros, task_index, sequence, is_counted, stderr, length] = header.map(u64::from_le_bytes);
+        let [at_micros, task_index, sequence, counter, stderr, length] = header.map(u64::from_le_bytes);
         let mut text = Vec::new();
         from.take(length).read_to_end(&mut text)?;
-        Ok(Some(Self {
-            at_micros,
-            task_index,
-            sequence,
-            is_counted: is_counted != 0,
-            stderr: stderr != 0,
-            text,
-        }))
+        Ok(Some(Self { at_micros, task_index, sequence, counter, stderr: stderr != 0, text }))
     }
 }
 
@@ -65,7 +68,7 @@ struct TaskPosition {
 pub struct Sorter {
     task_positions: HashMap<String, TaskPosition>,
     count: u64,
-    counted_lines: u64,
+    counted_lines: HashMap<u64, u64>,
     lines: Vec<SortableLine>,
     bytes: usize,
     spill_files: Vec<File>,
@@ -75,7 +78,7 @@ impl Sorter {
     /// Adds `text`, the formatted `entry`.
     ///
     /// A task's lines keep their order even if its node's clock was set back, and the parts of a line stay together.
-    pub fn push(&mut self, entry: &v1::LogEntry, text: Vec<u8>, is_counted: bool) -> io::Result<()> {
+    pub fn push(&mut self, entry: &v1::LogEntry, text: Vec<u8>, scope: TailScope) -> io::Result<()> {
         let first = TaskPosition {
             task_index: self.task_positions.len() as u64,
             at_micros: 0,
@@ -90,17 +93,16 @@ impl Sorter {
         }
         position.is_line_partial = entry.partial;
         self.count += 1;
-        self.counted_lines += u64::from(is_counted);
         self.bytes += size_of::<SortableLine>() + text.capacity();
         let TaskPosition { at_micros, task_index, .. } = *position;
-        let line = SortableLine {
-            at_micros,
-            task_index,
-            sequence: self.count,
-            is_counted,
-            stderr: entry.stderr,
-            text,
+        let counter = match scope {
+            TailScope::Unlimited => UNLIMITED,
+            TailScope::AllTasks => 1,
+            TailScope::EachTask => 2 + task_index,
         };
+        *self.counted_lines.entry(counter).or_default() += 1;
+        let line =
+            SortableLine { at_micros, task_index, sequence: self.count, counter, stderr: entry.stderr, text };
         self.lines.push(line);
         if self.bytes >= MAX_MEMORY_BYTES { self.spill() } else { Ok(()) }
     }
@@ -123,7 +125,9 @@ impl Sorter {
 
     /// Returns the lines in order. Of the counted lines, only the last `limit` are included.
     pub fn finish(self, limit: Option<u64>) -> io::Result<SortedLines> {
-        let surplus = limit.map_or(0, |limit| self.counted_lines.saturating_sub(limit));
+        let mut surplus = self.counted_lines;
+        surplus.remove(&UNLIMITED);
+        surplus.values_mut().for_each(|count| *count = count.saturating_sub(limit.unwrap_or(u64::MAX)));
         let spill_files: Vec<_> = self.spill_files.into_iter().map(BufReader::new).collect();
         let heap = self.lines.into_iter().map(|line| Reverse((line, None))).collect();
         let mut sorted = SortedLines { spill_files, heap, surplus };
@@ -136,8 +140,8 @@ pub struct SortedLines {
     spill_files: Vec<BufReader<File>>,
     /// The lines that stayed in memory, and the next line of each temporary file with that file's index.
     heap: BinaryHeap<Reverse<(SortableLine, Option<usize>)>>,
-    /// The number of counted lines that must still be skipped.
-    surplus: u64,
+    /// For each counter, the number of lines that must still be skipped.
+    surplus: HashMap<u64, u64>,
 }
 
 impl SortedLines {
@@ -147,10 +151,10 @@ impl SortedLines {
             if let Some(run) = run {
                 self.advance(run)?;
             }
-            if !line.is_counted || self.surplus == 0 {
-                return Ok(Some(line));
+            match self.surplus.get_mut(&line.counter) {
+                None | Some(0) => return Ok(Some(line)),
+                Some(count) => *count -= 1,
             }
-            self.surplus -= 1;
         }
         Ok(None)
     }
@@ -186,7 +190,7 @@ mod tests {
             ("b", 5, false, "5"),
             ("a", 40, false, "6"),
         ] {
-            sorter.push(&entry(task, at, partial), text.into(), false).unwrap();
+            sorter.push(&entry(task, at, partial), text.into(), TailScope::Unlimited).unwrap();
         }
         assert_eq!(drain(sorter).flat_map(|line| line.text).collect::<Vec<_>>(), b"123456");
     }
@@ -199,9 +203,16 @@ mod tests {
                 access: is_access,
                 ..entry(if is_access { "" } else { "a" }, at.into(), false)
             };
-            sorter.push(&line, vec![at], is_access).unwrap();
+            let scope = if is_access { TailScope::AllTasks } else { TailScope::Unlimited };
+            sorter.push(&line, vec![at], scope).unwrap();
         }
         assert_eq!(drain(sorter).flat_map(|line| line.text).collect::<Vec<_>>(), [1, 4, 5]);
+
+        let mut sorter = Sorter::default();
+        for (task, at) in [("a", 1), ("b", 2), ("a", 3), ("a", 4), ("a", 5)] {
+            sorter.push(&entry(task, at.into(), false), vec![at], TailScope::EachTask).unwrap();
+        }
+        assert_eq!(drain(sorter).flat_map(|line| line.text).collect::<Vec<_>>(), [2, 4, 5]);
     }
 
     #[test]
@@ -209,7 +220,7 @@ mod tests {
         let mut sorter = Sorter::default();
         for (task, first) in [("b", 1), ("a", 0)] {
             for at in (first..40).step_by(2) {
-                sorter.push(&entry(task, at.into(), false), vec![at; 1 << 20], false).unwrap();
+                sorter.push(&entry(task, at.into(), false), vec![at; 1 << 20], TailScope::Unlimited).unwrap();
                 assert!(sorter.bytes < MAX_MEMORY_BYTES);
             }
         }

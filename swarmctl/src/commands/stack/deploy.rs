@@ -7,6 +7,7 @@ use swarm_compose::{Preview, Project, cluster};
 use swarm_proto::v1;
 
 use super::host_directories::HostPathActions;
+use super::host_directories::fallback::{self, DirectPath};
 use super::images::BuildPurpose;
 use super::preview::{self, DataCopy, Reservation};
 use super::progress::{FollowUntil, Rollout};
@@ -33,6 +34,7 @@ struct PreparedDeployment {
     edits: Vec<PendingEdits>,
     /// The names of the volumes that hold uploaded project paths, limited to new volumes unless the stack is new.
     new_upload_volumes: Vec<String>,
+    direct_paths: Vec<DirectPath>,
     notes: Vec<cluster::Note>,
     /// The warning about Traefik labels that nothing serves.
     traefik_warning: Option<String>,
@@ -90,6 +92,11 @@ pub async fn plan(
         edits.iter().for_each(|line| println!("{line}"));
         print_changes::note_lines(notes).iter().for_each(|line| println!("{line}"));
     }
+    // A rerun changes no object, so it changes neither the exit code nor the JSON.
+    for service in Reruns::plan(client, &mut request.clone(), current.as_ref(), changes).await?.names() {
+        let line = format!("  > service {service} has exited, and up would run it again");
+        if *format == Format::Table { println!("{line}") } else { eprintln!("{line}") }
+    }
     Ok(if is_unchanged { ExitCode::SUCCESS } else { CHANGES_EXIT_CODE.into() })
 }
 
@@ -136,6 +143,7 @@ async fn apply(
         volume_seeds,
         edits,
         new_upload_volumes,
+        direct_paths,
         monitored_services,
         preview,
         data_copy,
@@ -162,7 +170,10 @@ async fn apply(
     super::up_options::set_stop_timeout(client, &stack_args.up, &changes).await?;
     let reruns = match exited {
         ExitedServicePolicy::Rerun => {
-            Reruns::start(client, &mut request, current.as_ref(), &changes, wait.quiet).await?
+            Reruns::plan(client, &mut request, current.as_ref(), &changes)
+                .await?
+                .start(client, wait.quiet)
+                .await?
         }
         ExitedServicePolicy::Keep => Reruns::default(),
     };
@@ -175,6 +186,7 @@ async fn apply(
             response.into_inner().stack.unwrap_or_default()
         }
     };
+    fallback::store_files(client, &direct_paths).await;
     let rollout = Rollout { changes: &changes, supersedes_previous, until };
     let follow = progress::follow(client, stack, &spec.services, &rollout, started, wait);
     reruns.wait_with_rollout(client, follow, &spec.services, wait).await?;
@@ -265,7 +277,7 @@ pub async fn deploy_prerequisites(
     for edits in edits {
         edits.apply(client).await?;
     }
-    Reruns::start(client, &mut request, current.as_ref(), &changes, wait.quiet).await?;
+    Reruns::plan(client, &mut request, current.as_ref(), &changes).await?.start(client, wait.quiet).await?;
     request.dry_run = false;
     let response = client.stacks().deploy(request).await?.into_inner();
     let stack = response.stack.unwrap_or_default();
@@ -407,6 +419,7 @@ async fn build_and_plan(
         volume_seeds,
         edits,
         new_upload_volumes,
+        direct_paths: host_paths.direct_paths,
         monitored_services: monitored_services(&project, &stack),
         traefik_warning: super::traefik::unserved_labels_warning(client, &project, &stack).await?,
         notes: stack.notes,

@@ -3,6 +3,7 @@
 //! The project is translated twice. The first translation uploads everything, and shows which services use each path.
 
 mod choice;
+pub mod fallback;
 mod lost_data;
 mod placement;
 
@@ -31,6 +32,7 @@ pub struct HostPathActions {
     missing_dirs: BTreeSet<String>,
     /// The services that mount a volume whose host path changes. Their tasks must be replaced.
     pub remounted_services: Vec<String>,
+    pub direct_paths: Vec<fallback::DirectPath>,
 }
 
 impl HostPathActions {
@@ -88,6 +90,7 @@ pub async fn translate(
                 LocalPathKind::HostBacked { is_file: directory.is_file },
             );
             directories.insert(path.dedicated_volume.clone(), directory);
+            actions.direct_paths.push(fallback::DirectPath::new(&draft, source, &path.dedicated_volume));
         } else if let (MountChoice::RemoteHostPath | MountChoice::MovedVolume, Some(kept)) =
             (&choice, existing)
         {

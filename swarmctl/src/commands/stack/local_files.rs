@@ -11,13 +11,13 @@ use std::process::{Command, Stdio};
 
 use swarm_compose::Project;
 use swarm_compose::cluster::{ExistingVolume, LocalPathKind, Permissions, Stack, TranslationContext};
-use swarm_model::FileKind;
+use swarm_model::{FallbackFiles, FileKind};
 
 use super::seed_volumes::{FILES_LABEL, Volumes, can_sync};
 
-/// The maximum number of files in an uploaded directory. Each file becomes a separate mount.
-const MAX_UPLOADED_FILES: usize = 200;
-const MAX_UPLOADED_BYTES: u64 = 2 << 20;
+/// The limits of an uploaded directory. A directly mounted directory of this size has fallback files.
+const MAX_UPLOADED_FILES: usize = FallbackFiles::MAX_FILES;
+const MAX_UPLOADED_BYTES: u64 = FallbackFiles::MAX_BYTES;
 /// Entries that the user may not want to copy into a volume.
 const SENSITIVE_NAMES: [&str; 2] = [".env", ".git"];
 /// Placeholder files, which indicate that a service stores data in their directory.
@@ -140,7 +140,7 @@ fn git_files(directory: &str, flags: &[&str]) -> Result<Vec<String>, String> {
 /// Classifies a path as content or data. `is_written` means that a service has write access.
 ///
 /// Text files count as content even then, because they are often mounted read-write but never written.
-fn classify_path(path: &str, is_written: bool) -> LocalPathKind {
+pub fn classify_path(path: &str, is_written: bool) -> LocalPathKind {
     let metadata = match fs::metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return LocalPathKind::Missing,
         // The error is reported later, when the path is read.

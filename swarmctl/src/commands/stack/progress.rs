@@ -15,7 +15,7 @@ use crate::client::Client;
 use crate::failure::{Failure, FailureCode, Result};
 use crate::progress::{
     Goal, ProgressWatcher, WaitSubject, check_running, describe_closed_port, unhealthy_reason,
-    warn_of_port_conflicts,
+    warn_of_port_conflicts, warn_of_waived_ports,
 };
 use crate::route_auth::require_auth_services;
 use crate::route_urls::RouteUrls;
@@ -142,6 +142,7 @@ async fn check_health(client: &Client, stack: &v1::Stack, services: &[v1::Servic
             tokio::time::sleep(POLL_INTERVAL).await;
             tasks = tasks_of(client, service).await?;
         }
+        warn_of_waived_ports(&tasks);
         let unhealthy = tasks.iter().find_map(unhealthy_reason).filter(|_| keeps_unhealthy(service));
         if let Some(reason) = unhealthy.or_else(|| describe_closed_port(&tasks)) {
             let name = &stack.name;

@@ -62,16 +62,15 @@ pub struct Reruns {
 }
 
 impl Reruns {
-    /// Runs the completed services of `request` again. The managers retry the failed ones by themselves.
+    /// Finds the completed services of `request`, which `up` runs again. The managers retry the failed ones by themselves.
     ///
-    /// With other changes, the reruns are part of the deployment, which orders them. Otherwise they are service updates,
-    /// so that the stack gets no revision that a rollback would return to.
-    pub async fn start(
+    /// With other changes, the reruns are added to `request`, whose deployment orders them. Otherwise they are service
+    /// updates, so that the stack gets no revision that a rollback would return to.
+    pub async fn plan(
         client: &Client,
         request: &mut v1::DeployStackRequest,
         current: Option<&v1::Stack>,
         changes: &[v1::Change],
-        quiet: bool,
     ) -> Result<Self> {
         let (Some(stack), Some(current)) = (&mut request.spec, current) else { return Ok(Self::default()) };
         // Older managers may treat the exit of a service that runs again as a failure, and roll the stack back.
@@ -108,15 +107,24 @@ impl Reruns {
             specs.push(spec.clone());
         }
         let specs = sort_by_dependencies(specs);
-        for spec in &specs {
+        Ok(Self { are_in_request: in_request && !specs.is_empty(), specs })
+    }
+
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        self.specs.iter().map(|spec| spec.name.as_str())
+    }
+
+    /// Runs the services again, unless the deploy request does.
+    pub async fn start(self, client: &Client, quiet: bool) -> Result<Self> {
+        for name in self.names() {
             if !quiet {
-                eprintln!("{} has exited and runs again", spec.name);
+                eprintln!("{name} has exited and runs again");
             }
-            if !in_request {
-                run_again(client, &spec.name).await?;
+            if !self.are_in_request {
+                run_again(client, name).await?;
             }
         }
-        Ok(Self { are_in_request: in_request && !specs.is_empty(), specs })
+        Ok(self)
     }
 
     /// Waits for the reruns and for `rollout`, which reports the deployment's result.

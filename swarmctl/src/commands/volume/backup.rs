@@ -130,6 +130,7 @@ pub fn print_backups(backups: &[v1::Backup], place: &str, format: &Format, quiet
             .column("PLACE", "Place", place.to_owned())
             .column("NOTES", "Notes", notes(backup))
             .field("Inconsistent", backup.inconsistent)
+            .field("Incomplete", backup.incomplete)
             .field("Unverified", backup.unverified)
             .field("Encrypted", backup.encrypted)
             .field("CreatedAt", rfc3339(backup.at))
@@ -144,6 +145,7 @@ fn notes(backup: &v1::Backup) -> String {
     let notes = [
         (backup.unverified, "NOT VERIFIED"),
         (backup.inconsistent, "NOT CONSISTENT"),
+        (backup.incomplete, "INCOMPLETE SET"),
         (backup.encrypted, "encrypted"),
     ];
     notes.iter().filter(|(applies, _)| *applies).map(|(_, note)| *note).collect::<Vec<_>>().join(", ")

@@ -56,25 +56,27 @@ pub async fn run(client: &Client, args: BackupArgs) -> Result<()> {
     }
     // A new schedule starts with a backup, so that a misconfiguration is found now and not at night.
     let results = back_up_together(client, &members, &args.node).await?;
-    let mut failures = Vec::new();
-    for (at, (member, result)) in members.iter().zip(results).enumerate() {
-        // If the named volume failed, its schedule is not set, and so neither are the others.
-        let sets_schedule =
-            is_schedule && failures.is_empty() && (at == 0 || member.volume.backups.is_none());
-        match result {
+    let mut results = members.iter().zip(results);
+    let Some((named, result)) = results.next() else { return Ok(()) };
+    // If the named volume failed, its schedule is not set, and so neither are the others.
+    let result = match result {
+        Ok(backup) => record(client, named, backup, is_schedule).await,
+        Err(failure) => Err(failure),
+    };
+    for (member, other) in results {
+        let sets_schedule = is_schedule && result.is_ok() && member.volume.backups.is_none();
+        match other {
             Ok(backup) => record(client, member, backup, sets_schedule).await?,
-            Err(failure) if at == 0 => failures.push(failure),
-            Err(failure) => failures.push(
-                failure
-                    .with_subject(&format!(
-                        "cannot back up volume {}, which is mounted together with {name}",
-                        member.volume.name
-                    ))
-                    .hint(format!("to back up only {name}, add --only")),
+            Err(failure) if result.is_ok() => eprintln!(
+                "warning: the backup set is incomplete: cannot back up volume {}, which is mounted together with \
+                 {name}: {}; to back up only {name}, add --only",
+                member.volume.name,
+                failure.to_one_line()
             ),
+            Err(_) => {}
         }
     }
-    failures.into_iter().next().map_or(Ok(()), Err)
+    result
 }
 
 /// Returns the other volumes that the services of `volume` mount on its node. `node` selects among per-node copies.
@@ -197,12 +199,14 @@ async fn back_up_together(
     node: &str,
 ) -> Result<Vec<Result<v1::Backup>>> {
     let named = members[0].volume;
-    if members.len() > MAX_BACKUP_GROUP {
-        return Err(Failure::failed(format!(
-            "the services of volume {} mount more than {MAX_BACKUP_GROUP} volumes",
+    let incomplete = members.len() > MAX_BACKUP_GROUP;
+    let members = if incomplete { &members[..1] } else { members };
+    if incomplete {
+        eprintln!(
+            "warning: the backup set is incomplete: the services of volume {} mount more than {MAX_BACKUP_GROUP} \
+             volumes, so only that volume is backed up",
             named.name
-        ))
-        .hint("add --only to back up this volume alone"));
+        );
     }
     if members.len() > 1 {
         let others: Vec<&str> = members[1..].iter().map(|it| it.volume.name.as_str()).collect();
@@ -212,7 +216,7 @@ async fn back_up_together(
             named.name
         );
     }
-    let group = v1::BackupGroup { id: rand::random(), size: members.len() as u32 };
+    let group = v1::BackupGroup { id: rand::random(), size: members.len() as u32, incomplete, first: false };
     let backups = members.iter().map(|Member { volume, settings }| async move {
         let v1::BackupSchedule { place, before, keep, keep_daily, keep_weekly, recipients, .. } =
             settings.clone();
@@ -221,7 +225,8 @@ async fn back_up_together(
         // The first backup of an inherited schedule deletes nothing, because the operator did not name that volume.
         let is_inherited = keep > 0 && volume.name != named.name && volume.backups.is_none();
         let keep = if is_inherited { swarm_model::BackupSchedule::MAX_KEEP } else { keep };
-        let (name, group) = (volume.name.clone(), Some(group));
+        let (name, group) =
+            (volume.name.clone(), Some(v1::BackupGroup { first: volume.name == named.name, ..group }));
         let request = v1::BackUpVolume {
             name,
             node,

@@ -161,6 +161,7 @@ fn backup_list(ctx: &RenderContext<'_>, name: &str, backups: &Fetched<Vec<v1::Ba
                 @if backup.scheduled { "scheduled" } @else { "manual" }
                 @if backup.encrypted { ", encrypted" }
                 @if backup.inconsistent { ", " (marked(StatusMark::Warning, "not consistent")) }
+                @if backup.incomplete { ", " (marked(StatusMark::Warning, "incomplete set")) }
                 @if backup.unverified { ", " (marked(StatusMark::Error, "failed verification")) }
             }
         }

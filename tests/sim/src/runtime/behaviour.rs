@@ -29,6 +29,11 @@ pub enum Behaviour {
         port: u16,
         after: Duration,
     },
+    /// Listens on port 80 + N for each bit N of `ports`. With `has_check`, the image has a health check that passes.
+    Opens {
+        ports: u8,
+        has_check: bool,
+    },
     ListensOnLoopback,
     /// Closes its listeners after two seconds.
     StopsListening,
@@ -50,6 +55,7 @@ impl Behaviour {
             Self::IgnoresStop => "stubborn".to_owned(),
             Self::WarmsUp { after } => format!("warms-up {}", after.as_millis()),
             Self::Listens { port, after } => format!("listens {port} {}", after.as_millis()),
+            Self::Opens { ports, has_check } => format!("opens {ports} {has_check}"),
             Self::StopsListening => "stops-listening".to_owned(),
             Self::ListensOnLoopback => "loopback".to_owned(),
             Self::ExitsUnready { code, after } => format!("exit-unready {code} {}", after.as_millis()),
@@ -67,6 +73,9 @@ impl Behaviour {
             ["sickens", after] => Self::TurnsUnhealthy { after: millis(after) },
             ["listens", port, after] => {
                 Self::Listens { port: port.parse().unwrap_or(1), after: millis(after) }
+            }
+            ["opens", ports, has_check] => {
+                Self::Opens { ports: ports.parse().unwrap_or(0), has_check: has_check == "true" }
             }
             ["stops-listening"] => Self::StopsListening,
             ["loopback"] => Self::ListensOnLoopback,

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use swarm_manager_core::api::AdmitNode;
 use swarm_manager_core::interface::{CpuUse, Event};
-use swarm_model::{AgentMessage, ManagerMessage, NodeId, Registration, ServiceId, ShutdownNotice, Task};
+use swarm_model::{
+    AgentMessage, EngineDescription, ManagerMessage, NodeId, Registration, ServiceId, ShutdownNotice, Task,
+};
 
 use super::{Agent, TestWorld, specs};
 use crate::streams::{ToAgent, ToManager};
@@ -15,11 +17,15 @@ impl TestWorld {
     pub fn join(&mut self, host: usize) {
         self.add_hosts_up_to(host);
         let node = specs::new_node(host, false);
-        self.sim.hosts[host].engine = node.engine.clone();
         if !self.sim.managers[host].is_member {
             self.command(AdmitNode(node.clone())).expect("the node is admitted");
         }
-        self.agents.push(Agent::new(node.id, node.engine));
+        self.start_agent(host, node.id, node.engine);
+    }
+
+    pub(super) fn start_agent(&mut self, host: usize, node: NodeId, engine: EngineDescription) {
+        self.sim.hosts[host].engine = engine.clone();
+        self.agents.push(Agent::new(node, engine));
         self.schedule_step(host, Duration::ZERO);
     }
 

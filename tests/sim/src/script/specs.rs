@@ -42,7 +42,7 @@ pub fn volume_mount(volume: &str, target: &str) -> Mount {
 }
 
 pub fn bind_mount(source: &str, target: &str) -> Mount {
-    mount(MountKind::Bind { source: source.to_owned(), create: false }, target)
+    mount(MountKind::bind(source.to_owned()), target)
 }
 
 /// A required dependency that causes no restarts.

@@ -94,7 +94,7 @@ fn database_waits_for_its_lost_node_until_it_is_relocated() {
 fn service_stays_with_its_newest_data_after_a_temporary_replace_policy() {
     let mut world = TestWorld::with_agents(55, 1, 3);
     let mut spec = database();
-    spec.task.container.mounts[0].kind = MountKind::Bind { source: "/srv/db".to_owned(), create: false };
+    spec.task.container.mounts[0].kind = MountKind::bind("/srv/db".to_owned());
     world.run_service(&spec, 1);
     let first = world.running("db")[0].task.node.expect("it runs somewhere");
     world.power_off(world.host_of(first));

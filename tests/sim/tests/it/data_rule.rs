@@ -232,7 +232,11 @@ fn a_recreated_service_returns_to_its_copy_of_a_per_node_volume() {
 #[test]
 fn a_recreated_service_returns_to_its_bind_mount() {
     assert_returns_after_down(|stack| {
-        let kind = swarm_model::MountKind::Bind { source: "/srv/db".to_owned(), create: true };
+        let kind = swarm_model::MountKind::Bind {
+            source: "/srv/db".to_owned(),
+            create: true,
+            flags: Default::default(),
+        };
         stack.services[0].task.container.mounts[0].kind = kind;
     });
 }

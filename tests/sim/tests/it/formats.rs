@@ -286,7 +286,7 @@ fn no_gated_feature_is_written_before_every_node_supports_it() {
 }
 
 #[test]
-fn compose_defaults_are_dropped_until_all_nodes_are_upgraded() {
+fn compose_defaults_are_dropped_until_all_nodes_are_upgraded_and_the_service_changes() {
     let mut world = old_cluster(77);
     for host in 0..2 {
         world.agents[host].state_format = 12;
@@ -300,19 +300,97 @@ fn compose_defaults_are_dropped_until_all_nodes_are_upgraded() {
     spec.task.restart.backoff_reset = Some(Duration::from_secs(10));
     spec.ports.push(specs::port(Some(9191), PortMode::Ingress));
     spec.ports[0].host_ips = vec![[127, 0, 0, 1].into()];
-    let deploy = |world: &mut TestWorld| {
-        let deploy = deploy_request(&specs::stack("shop", &[&spec]));
+    let deploy = |world: &mut TestWorld, spec: &swarm_model::ServiceSpec| {
+        let deploy = deploy_request(&specs::stack("shop", &[spec]));
         let warnings = world.command(deploy).expect("the stack is deployed").warnings;
         (world.service("shop_web").service.spec.clone(), warnings)
     };
 
-    let (stored, warnings) = deploy(&mut world);
-    assert_eq!(warnings, ["service shop_web: loopback ports are not published until all nodes are upgraded"]);
+    let (stored, warnings) = deploy(&mut world, &spec);
+    assert!(matches!(&warnings[..], [it] if it.contains("loopback address has no effect until all nodes")));
     assert!(stored.ports.is_empty() && !stored.needs_format_13());
     assert_eq!(stored.task.restart, swarm_model::RestartPolicy::default());
 
     upgrade(&mut world, 0);
     upgrade(&mut world, 1);
-    let (stored, warnings) = deploy(&mut world);
+    let (kept, warnings) = deploy(&mut world, &spec);
+    assert!(
+        kept == stored && matches!(&warnings[..], [it] if it.contains("up --force-recreate")),
+        "{warnings:?}"
+    );
+    spec.task.force_update = 1;
+    let (stored, warnings) = deploy(&mut world, &spec);
     assert_eq!((&stored.task, &stored.ports, warnings.len()), (&spec.task, &spec.ports, 0));
+}
+
+/// Returns a spec with every setting that some earlier release translated differently.
+fn translated_differently(name: &str) -> swarm_model::ServiceSpec {
+    use swarm_model::{BindFlags, DependencyCondition, LogDriver, Mount, MountKind};
+    let mut spec = specs::service(name, 1);
+    spec.exposed_ports = vec!["80".to_owned()];
+    spec.depends_on.insert("shop_db".to_owned(), specs::dependency(DependencyCondition::Launched));
+    spec.task.restart.in_place = true;
+    spec.task.container.log_driver = Some(LogDriver { name: "none".to_owned(), options: [].into() });
+    let flags = BindFlags { no_exec: true, no_symfollow: false };
+    let kinds = [
+        ("/a", MountKind::Bind { source: "/srv".to_owned(), create: false, flags }),
+        ("/b", MountKind::Tmpfs { size_bytes: None, mode: None, exec: true, uid: 0, gid: 0 }),
+    ];
+    spec.task.container.mounts =
+        kinds.map(|(target, kind)| Mount { kind, target: target.to_owned(), read_only: true }).into();
+    spec
+}
+
+#[test]
+fn an_upgrade_changes_no_service_until_its_own_definition_changes() {
+    use crate::stacks::{deploy_and_wait, roll_back, wait_for};
+    for format in [12, 13] {
+        let mut world = old_cluster(78);
+        for host in 0..2 {
+            world.agents[host].state_format = format;
+            world.restart_agent(host);
+        }
+        world.run_until("the cluster has the format", |world| state_format(world) == format);
+        let (db, mut web, api) = (
+            specs::service("shop_db", 1),
+            translated_differently("shop_web"),
+            translated_differently("shop_api"),
+        );
+        deploy_and_wait(&mut world, &specs::stack("shop", &[&db, &web, &api]));
+        if format == 12 {
+            let order = Some(swarm_model::UpdateOrder::StopFirst);
+            (web.update.order, web.rollback.order) = (order, order);
+        }
+        let original = specs::stack("shop", &[&db, &web, &api]);
+        let tasks = world.running_ids("shop_web");
+        (0..2).for_each(|host| upgrade(&mut world, host));
+        assert_eq!(state_format(&mut world), STATE_FORMAT);
+        let changed_services = |world: &mut TestWorld, stack| -> Vec<String> {
+            let plan = swarm_manager_core::api::DeployStack { dry_run: true, ..deploy_request(stack) };
+            world.command(plan).unwrap().changes.into_iter().map(|change| change.name).collect()
+        };
+        assert_eq!(changed_services(&mut world, &original), [""; 0], "format {format}");
+
+        let new_api = specs::with_image(&api, "2");
+        let edited = specs::stack("shop", &[&db, &web, &new_api]);
+        assert_eq!(changed_services(&mut world, &edited), ["shop_api"]);
+        deploy_and_wait(&mut world, &edited);
+        assert_eq!(world.service("shop_api").service.spec.task, new_api.task);
+        assert_eq!(changed_services(&mut world, &edited), [""; 0]);
+
+        roll_back(&mut world, None).unwrap();
+        wait_for(&mut world, swarm_model::StackState::Done);
+        assert_eq!(changed_services(&mut world, &original), [""; 0]);
+        assert_eq!(world.running_ids("shop_web"), tasks);
+    }
+}
+
+#[test]
+fn a_setting_is_a_change_for_a_service_of_this_release() {
+    let mut world = TestWorld::with_agents(79, 1, 1);
+    let (db, mut web) = (specs::service("shop_db", 1), translated_differently("shop_web"));
+    let complete = specs::stack("shop", &[&db, &web]);
+    web.translate_like_release(13);
+    crate::stacks::deploy_and_wait(&mut world, &specs::stack("shop", &[&db, &web]));
+    assert_eq!(world.command(deploy_request(&complete)).unwrap().changes.len(), 1);
 }

@@ -187,7 +187,11 @@ fn a_relocation_does_not_open_the_host_path_to_deployers() {
 #[test]
 fn a_new_host_path_does_not_lead_a_recreated_service_away_from_its_bind_mount() {
     let (mut world, first, second) = world();
-    let kind = swarm_model::MountKind::Bind { source: "/srv/db".to_owned(), create: true };
+    let kind = swarm_model::MountKind::Bind {
+        source: "/srv/db".to_owned(),
+        create: true,
+        flags: Default::default(),
+    };
     let bind = swarm_model::Mount { kind, target: "/db".to_owned(), read_only: false };
     let mut db = specs::service("db", 1);
     db.task.container.mounts.push(bind.clone());

@@ -48,7 +48,7 @@ fn a_group_without_data_stays_on_its_node_and_fails_over_together() {
 fn a_group_waits_for_its_data_and_follows_a_relocation() {
     let mut world = TestWorld::with_agents(7, 1, 4);
     let mut a = member("a", 1);
-    let kind = MountKind::Bind { source: "/srv/a".to_owned(), create: true };
+    let kind = MountKind::Bind { source: "/srv/a".to_owned(), create: true, flags: Default::default() };
     a.task.container.mounts = vec![Mount { kind, target: "/a".to_owned(), read_only: false }];
     world.create(&member("b", 2));
     world.create(&a);

@@ -178,7 +178,7 @@ fn a_preview_uses_nothing_outside_itself() {
         }),
         ("fixed port", |it| it.services[0].ports = vec![specs::port(Some(8000), PortMode::Ingress)]),
         ("mounts /srv/shop", |it| {
-            let kind = MountKind::Bind { source: "/srv/shop".to_owned(), create: false };
+            let kind = MountKind::bind("/srv/shop".to_owned());
             it.services[0].task.container.mounts =
                 vec![Mount { kind, target: "/d".to_owned(), read_only: true }];
         }),

@@ -1,7 +1,8 @@
 //! Compares the objects that this version loads with the objects that the release wrote, and starts managers from them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddrV4};
+use std::time::Duration;
 
 use swarm_image::ContentStore;
 use swarm_manager::backup::{Backup, BackupReader};
@@ -9,12 +10,13 @@ use swarm_manager::checkpoint::CheckpointStore;
 use swarm_manager::keys::{Keyring, OpenedKeyFile, UnlockKey};
 use swarm_manager::raft_log::SegmentLog;
 use swarm_manager::{Manager, ManagerConfig};
-use swarm_manager_core::api::{GetImage, StateCapture};
+use swarm_manager_core::api::{GetImage, GetSecrets, StateCapture};
 use swarm_manager_core::interface::{ObjectKey, RecoveredState, StoredObject};
 use swarm_manager_core::recovery::SalvagedState;
-use swarm_model::{EngineDescription, Platform, Resources};
+use swarm_model::{EngineDescription, Platform, Resources, STATE_FORMAT};
 use swarm_pki::Credentials;
 use swarm_proto::v1::StateSummary;
+use swarm_sim::script::TestWorld;
 use swarm_stored::{Recording, UntypedValue, recordings};
 
 use crate::recorded_values;
@@ -131,6 +133,24 @@ fn stored_backup_loads_without_loss() {
             &objects,
             &SalvagedState::from_backup(summary.index, summary.term, &objects).unwrap().capture(),
         );
+    }
+}
+
+#[test]
+fn stored_tasks_survive_the_upgrade() {
+    for recording in recordings() {
+        let disk = read_disk(&recording);
+        let stored = SalvagedState::from_disk(&disk).unwrap();
+        let (mut nodes, tasks) = (stored.nodes().cloned().collect::<Vec<_>>(), stored.tasks());
+        let before: BTreeSet<_> = tasks.filter(|task| task.is_live()).map(|task| task.id).collect();
+        assert!(before.len() > 2, "format {}: too few tasks", recording.format);
+        nodes.sort_by_key(|node| node.raft_id.is_none());
+        let mut world = TestWorld::with_recorded_cluster(disk, &nodes);
+        world.run_for(Duration::from_secs(60));
+        assert_eq!(world.query(GetSecrets).unwrap().format, STATE_FORMAT);
+        let state = world.core(0).applied_state();
+        let after: BTreeSet<_> = state.tasks().filter(|task| task.is_live()).map(|task| task.id).collect();
+        assert_eq!(after, before, "format {}", recording.format);
     }
 }
 

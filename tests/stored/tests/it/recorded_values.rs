@@ -97,7 +97,10 @@ async fn check_format_13(engine: &Engine, prefix: &str, number: u16) {
     assert_eq!(task.placement.group.as_deref(), Some("together"));
     assert_eq!(task.container.primary_network, Some(format!("{prefix}-network")));
     assert_eq!(task.container.hosts, [("node".to_owned(), "host-gateway".to_owned())]);
-    assert_eq!(task.container.mounts[0].kind, MountKind::Bind { source: "/srv/new".into(), create: true });
+    assert_eq!(
+        task.container.mounts[0].kind,
+        MountKind::Bind { source: "/srv/new".into(), create: true, flags: Default::default() }
+    );
     assert!(matches!(task.container.files[0].target, FileTarget::Path { writable: true, .. }));
     assert_eq!(port.host_ips, [std::net::Ipv4Addr::LOCALHOST]);
     let first = number * 1000 + 81;
@@ -325,7 +328,7 @@ fn check_mounts(container: &ContainerSpec, prefix: &str) {
             MountKind::Volume { name: format!("{prefix}-volume"), no_copy: true, subpath: "sub".into() },
         ),
         ("/anonymous", MountKind::Anonymous { no_copy: false }),
-        ("/bind", MountKind::Bind { source: "/srv".into(), create: false }),
+        ("/bind", MountKind::bind("/srv".into())),
         ("/tmpfs", MountKind::tmpfs(Some(1 << 20), Some(0o750))),
         ("/nfs", MountKind::Nfs { source: "192.0.2.1:/export".into(), options: String::new() }),
     ];

@@ -198,7 +198,7 @@ fn mount_volume(spec: &mut ServiceSpec, name: &str) {
 }
 
 fn bind(spec: &mut ServiceSpec, source: &str) {
-    mount(spec, MountKind::Bind { source: source.to_owned(), create: false });
+    mount(spec, MountKind::bind(source.to_owned()));
 }
 
 fn attach(spec: &mut ServiceSpec, network: &str, aliases: &[&str]) {

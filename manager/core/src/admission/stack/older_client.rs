@@ -12,7 +12,8 @@ const OLDEST_CLIENT_FORMAT: u32 = 12;
 /// The state format of the first client that sends a preliminary dry run to learn the images' `VOLUME` paths.
 const DRAFT_FORMAT: u32 = 13;
 
-pub(super) fn check(store: &Store, request: &DeployStack) -> Result<(), ApiError> {
+/// Returns the state format of the client.
+pub(super) fn check(store: &Store, request: &DeployStack) -> Result<u32, ApiError> {
     let format = request.client.supported_format.unwrap_or_else(|| inferred_format(request));
     let services = request.spec.services.iter().filter(|_| format < STATE_FORMAT);
     let by_name = services.clone().filter_map(|spec| store.service_by_name(&spec.name));
@@ -23,8 +24,10 @@ pub(super) fn check(store: &Store, request: &DeployStack) -> Result<(), ApiError
             && it.spec.routes.iter().any(|route| !route.rules.is_empty())
     }));
     // Ignore `stopped`: every deployment starts a stopped service, so an older client loses nothing.
-    current
-        .try_for_each(|it| check_client_format(&ServiceSpec { stopped: false, ..(*it.spec).clone() }, format))
+    current.try_for_each(|it| {
+        check_client_format(&ServiceSpec { stopped: false, ..(*it.spec).clone() }, format)
+    })?;
+    Ok(format)
 }
 
 /// Fails if a client of this `format` cannot express the `current` spec. The error names the first unsupported option.

@@ -116,7 +116,16 @@ impl DeploymentBuilder<'_, '_> {
         let services = self.deploy_services(services, &[])?;
         // A kept access rule may need a secret that the restored revision did not have.
         let files = self.with_kept_files(files);
-        Ok(StackRevision { services, networks, volumes, files, rollback_to: Some(to), ..self.new_revision() })
+        let client_formats = old.client_formats.clone();
+        Ok(StackRevision {
+            services,
+            networks,
+            volumes,
+            files,
+            client_formats,
+            rollback_to: Some(to),
+            ..self.new_revision()
+        })
     }
 }
 

@@ -6,6 +6,7 @@
 //! store.
 
 mod backups;
+mod earlier_releases;
 mod files;
 mod routes;
 
@@ -412,6 +413,20 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
         .map(drop)
     }
 
+    /// Removes the fallback files that no service needs. They may be as confidential as the stack's secrets.
+    pub fn remove_fallback_files(&mut self) -> Result<(), ApiError> {
+        let volumes = self.store.volumes().filter(|it| it.fallback_files.is_some() && !it.removed);
+        let own = volumes.filter(|it| self.belongs_to_stack(&it.labels)).map(|it| it.name.clone());
+        let unused: Vec<String> =
+            own.filter(|name| self.store.services_mounting(name).next().is_none()).collect();
+        unused.into_iter().try_for_each(|volume| {
+            self.add_action(
+                Action::SetFallbackFiles { volume, files: BTreeMap::new() },
+                &CommandSubject::Nothing,
+            )
+        })
+    }
+
     fn has_volume(&self, name: &str) -> bool {
         let current = self.store.stack(&self.stack).and_then(|stack| stack.current_revision());
         current.is_some_and(|revision| revision.volumes.contains_key(name))
@@ -466,7 +481,7 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
         let mut spec = Arc::new(spec);
         self.with_admission(|admission| admission.pin_file_versions(&mut spec))?;
         self.with_admission(|admission| admission.choose_docker_api(&mut spec));
-        Ok(spec)
+        Ok(self.keep_earlier_translation(spec))
     }
 
     /// Releases dropped ports first, so that a port can move between services regardless of their order.

@@ -228,6 +228,18 @@ impl Dispatcher {
         }
     }
 
+    /// Resends the tasks that run with the fallback files of these volumes.
+    pub fn volumes_changed(&mut self, names: &[String], store: &Store) {
+        for volume in
+            names.iter().filter_map(|name| store.volume(name)).filter(|it| it.fallback_files.is_some())
+        {
+            let tasks = store.services_mounting(&volume.name).flat_map(|it| store.tasks_of_service(it.id));
+            for task in tasks.filter(|task| task.is_live()) {
+                self.mark_assignment(task.id, store);
+            }
+        }
+    }
+
     pub fn file_changed(&mut self, file: &FileObject, store: &Store) {
         self.files.file_changed(file);
         self.mark_password_users(file, store);

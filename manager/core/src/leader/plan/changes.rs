@@ -79,6 +79,15 @@ impl Planner {
         self.eligibility_changed(id, fleet, store);
         store.tasks_on_node(id).filter(|task| task.outcome.is_none()).for_each(|task| self.mark_dirty(task));
         self.state.retry_placement_groups(store);
+        self.wake_fallback_users(id, store);
+    }
+
+    /// Reconciles the services that leave the node with fallback files, or return to it, as its availability changes.
+    fn wake_fallback_users(&mut self, node: NodeId, store: &Store) {
+        for service in store.fallback_users(node) {
+            self.wake_service(service.id);
+            self.wake_colocated(&service.spec, store);
+        }
     }
 
     pub fn node_removed(&mut self, id: NodeId, observed: &mut ObservedState, store: &Store) {
@@ -88,6 +97,7 @@ impl Planner {
         // Removing the node aborts volume moves to and from it, so the services of moving volumes must be checked.
         self.wake_volume_users(observed.volumes.busy_volumes.clone(), observed, store);
         store.tasks_on_node(id).for_each(|task| self.mark_dirty(task));
+        self.wake_fallback_users(id, store);
         self.wake_global_services(store);
     }
 

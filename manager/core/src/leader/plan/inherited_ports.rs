@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use swarm_model::{Protocol, Service, Task};
+use swarm_model::{Protocol, Route, Service, Task};
 
-use crate::dispatcher::ingress_ports;
+use crate::dispatcher::{ingress_ports, moved_route_ports};
 use crate::observed::ObservedState;
 use crate::orchestrator::produces_same_tasks;
 use crate::store::Store;
@@ -60,26 +60,43 @@ impl<'a> PortInheritance<'a> {
     fn ports_to_inherit(&self, task: &Task, is_current: bool) -> PortSet {
         let reported = self.observed.tasks.get(task.id).and_then(|it| it.status.ports.as_ref());
         let ports = reported.into_iter().flat_map(|ports| &ports.open_ports).chain(&task.inherited_ports);
-        let mut ports: PortSet = ports.copied().collect();
-        // If a published port had a listener and now targets another container port, that port needs a listener too.
+        let ports = ports.chain(task.outcome.iter().flat_map(|end| &end.served_ports));
+        let is_waived = |port: &u16| reported.is_some_and(|it| it.waived_ports.contains(port));
+        let mut ports: PortSet = ports.copied().filter(|port| !is_waived(port)).collect();
+        // If a published port or route had a listener and now targets another container port, that port needs one too.
         let own = ingress_ports(self.service, task.revision);
         let pairs = own.zip(ingress_ports(self.service, self.service.revision));
         let moved = pairs.filter(|(own, _)| own.protocol == Protocol::Tcp && ports.contains(&own.target));
-        let moved: PortSet = moved.map(|(_, current)| current.target).collect();
+        let mut moved: PortSet = moved.map(|(_, current)| current.target).collect();
+        moved.extend(moved_route_ports(self.service, task.revision, &ports));
         ports.extend(moved.into_iter().filter(|_| is_current));
         &ports & &self.checked_ports
     }
 
-    /// Returns the ports on which all running replicas listen, which an added replica needs too.
+    /// Returns the ports that a task without a predecessor needs: those on which all running replicas listen, or else
+    /// those of the working routes that the service takes over.
     fn common_ports(&mut self) -> PortSet {
         if self.common_ports.is_none() {
             let tasks = self.store.tasks_of_service(self.service.id);
             let running = tasks.filter(|task| self.observed.serving.is_running(task.id));
-            self.common_ports = Some(
-                intersection(running.map(|task| self.ports_to_inherit(task, false))).unwrap_or_default(),
-            );
+            let common = intersection(running.map(|task| self.ports_to_inherit(task, false)));
+            self.common_ports = Some(common.unwrap_or_else(|| self.taken_over_ports()));
         }
         self.common_ports.clone().unwrap_or_default()
+    }
+
+    /// Returns the ports of the routes that a removed service still serves, e.g. after a rename.
+    fn taken_over_ports(&self) -> PortSet {
+        let is_served_by = |former: &Service, route: &Route| {
+            let tasks = self.store.tasks_of_service(former.id);
+            let mut reported =
+                tasks.filter_map(|task| self.observed.tasks.get(task.id)?.status.ports.as_ref());
+            let old = former.spec.routes.iter().find(|it| it.has_same_address(route));
+            old.is_some_and(|old| reported.any(|ports| ports.open_ports.contains(&old.port)))
+        };
+        let worked = |route: &&Route| self.store.terminating_services().any(|it| is_served_by(it, route));
+        let ports = self.service.spec.routes.iter().filter(worked).map(|route| route.port);
+        ports.filter(|port| self.checked_ports.contains(port)).collect()
     }
 
     /// Limits the ports for a return to an earlier version, which must not require a port that only later versions

@@ -152,6 +152,7 @@ impl Planner {
             status: &observed.status,
             since: observed.since,
             ran_since: observed.running_since,
+            open_ports: Some(&observed.last_open_ports),
             crash: observed.crash.filter(|crash| !is_crash_tolerated(crash, &record.service, store)),
         });
         let observed = observed.or_else(|| draft.dispatcher.observed_pull(task.id));
@@ -225,10 +226,21 @@ fn slot_data_location(task: &Task, record: &ServiceRecord, store: &Store) -> Dat
         // During a volume move, the tasks on the source node are already stopping, so they need no replacement here.
         (VolumeLocation::Moving, Some(_)) => DataLocation::Here,
         (VolumeLocation::Node(home), Some(node)) if home == node => DataLocation::Here,
+        // A task that runs with fallback files finishes its work there, even if the files' node returns.
+        (VolumeLocation::Node(_), Some(_))
+            if may_run_to_completion(spec) && store.fallback_home(spec).is_some() =>
+        {
+            DataLocation::None
+        }
         (VolumeLocation::Node(_) | VolumeLocation::Undecided | VolumeLocation::Split, Some(_)) => {
             DataLocation::Elsewhere
         }
     }
+}
+
+fn may_run_to_completion(spec: &swarm_model::ServiceSpec) -> bool {
+    let is_server = !spec.ports.is_empty() || spec.has_route_backends();
+    spec.mode.is_job() || spec.task.restart.condition != swarm_model::RestartCondition::Any && !is_server
 }
 
 /// Removes and returns the actions that do not fit into one entry. A plan with an update status or a rollback is never

@@ -35,7 +35,7 @@ fn awaits_replacement(replacement: &Service, plan: &PlanState, draft: &PlanDraft
         let Some(ObservedTask { status, since, .. }) = observed.tasks.get(task.id) else {
             return false;
         };
-        let is_closed = |port: u16| spec.checks_ports() && status.lacks_listener(port);
+        let is_closed = |port: u16| spec.checks_ports() && status.needs_listener(port);
         is_equivalent(replacement, task.revision)
             && status.state == TaskState::Running
             && !spec.route_ports().into_iter().any(is_closed)

@@ -215,6 +215,7 @@ impl World {
             task,
             observed: self.observed.get(&task.id).map(|observed| ObservedStatus {
                 crash: None,
+                open_ports: None,
                 status: &observed.status,
                 since: observed.since,
                 ran_since: observed.ran_since,

@@ -25,6 +25,9 @@ impl Store {
         if before < 3 && self.state_format() >= 3 {
             self.register_mounted_volumes(stamp);
         }
+        if before < self.state_format() && self.state_format() >= swarm_model::Stack::CLIENT_FORMATS_FORMAT {
+            self.record_client_formats(before);
+        }
         Ok(changed)
     }
 

@@ -143,6 +143,18 @@ impl Store {
         }
     }
 
+    /// Records that the release of `format`, from which the cluster was upgraded, deployed all services so far.
+    pub(super) fn record_client_formats(&mut self, format: u32) {
+        for name in self.stacks().map(|stack| stack.name.clone()).collect::<Vec<_>>() {
+            let Some(stack) = self.tables.stacks.get_mut(&name) else { continue };
+            for revision in Arc::make_mut(stack).revisions.values_mut().map(Arc::make_mut) {
+                for service in revision.services.keys() {
+                    revision.client_formats.entry(service.clone()).or_insert(format);
+                }
+            }
+        }
+    }
+
     /// Disables the stack's automatic rollback after an operator changed one of its services during a deployment. A
     /// failure of that change is not the deployment's failure.
     pub(super) fn record_manual_change(&mut self, service: ServiceId) {

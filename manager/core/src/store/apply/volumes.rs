@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use swarm_model::{BackupSchedule, DataOwner, NodeId, ServiceSpec, TaskId, Volume, VolumeScope};
+use swarm_model::{
+    BackupSchedule, DataOwner, FallbackFile, FallbackFiles, NodeId, ServiceSpec, TaskId, Volume, VolumeScope,
+};
 
 use super::{ApplyError, EntryStamp, Result, StoreChange};
 use crate::store::{Store, VolumeAccessKind};
@@ -86,6 +88,18 @@ impl Store {
         volume.nodes.insert(node);
         volume.stale_copies.remove(&node);
         volume.version = stamp.index;
+        Ok(StoreChange::Volumes(vec![name]))
+    }
+
+    pub(super) fn set_fallback_files(
+        &mut self,
+        stamp: EntryStamp,
+        name: String,
+        files: BTreeMap<String, FallbackFile>,
+    ) -> Result {
+        let volume = self.tables.volumes.get_mut(&name).filter(|volume| !volume.removed);
+        let fallback = (!files.is_empty()).then_some(FallbackFiles { version: stamp.index, files });
+        Arc::make_mut(volume.ok_or(ApplyError::NotFound("volume"))?).fallback_files = fallback;
         Ok(StoreChange::Volumes(vec![name]))
     }
 
@@ -282,6 +296,9 @@ impl Store {
 
     /// Checks that the spec's single-node volumes are on `node` or nowhere yet, and that none is finishing a move.
     pub(super) fn check_volume_owner(&self, spec: &ServiceSpec, node: NodeId) -> Result<()> {
+        if self.fallback_home(spec).is_some_and(|home| home != node) {
+            return Ok(());
+        }
         let allows_node =
             |it: &Arc<Volume>| it.owner.node.is_none_or(|owner| owner == node) && !it.is_in_transit();
         if self.single_node_volumes(spec).all(allows_node) { Ok(()) } else { Err(ApplyError::OwnerChanged) }
@@ -289,7 +306,12 @@ impl Store {
 
     /// Records that the spec's volumes exist on `node`, after a task was placed there.
     pub(super) fn assign_volumes(&mut self, epoch: u64, spec: &ServiceSpec, node: NodeId) {
-        spec.task.container.volumes().for_each(|name| self.assign_volume(epoch, name, node));
+        let uses_fallback = self.fallback_home(spec).is_some_and(|home| home != node);
+        for name in spec.task.container.volumes() {
+            if !uses_fallback || self.volume(name).is_some_and(|it| it.scope != VolumeScope::Single) {
+                self.assign_volume(epoch, name, node);
+            }
+        }
     }
 
     fn assign_volume(&mut self, epoch: u64, name: &str, node: NodeId) {

@@ -57,6 +57,7 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
         | Action::SetDesired { .. }
         | Action::SetUnleased { .. }
         | Action::SetAsleep { .. }
+        | Action::SetFallbackFiles { .. }
         | Action::ForgetTask { .. }
         | Action::ForgetService { .. }
         | Action::ForgetStack { .. }

@@ -424,8 +424,10 @@ fn format_port(range: &PortRange<'_>) -> String {
 
 fn format_mount_source(mount: &Mount) -> String {
     let source = match &mount.kind {
-        MountKind::Bind { source, create: false } => source.clone(),
-        MountKind::Bind { source, create: true } => format!("{source}, created if missing"),
+        MountKind::Bind { source, create, flags } => {
+            let details = create.then_some("created if missing").into_iter().chain(flags.names());
+            details.fold(source.clone(), |text, detail| text + ", " + detail)
+        }
         MountKind::Volume { name, subpath, .. } if subpath.is_empty() => format!("volume {name}"),
         MountKind::Volume { name, subpath, .. } => format!("volume {name}/{subpath}"),
         MountKind::Anonymous { .. } => "anonymous volume".to_owned(),

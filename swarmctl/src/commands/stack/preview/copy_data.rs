@@ -106,7 +106,11 @@ impl DataCopy {
             let import = seed_volumes::import_request(spec, &volume.name, &existing);
             let import = VolumeImport::open(client, v1::ImportVolume { replace: true, ..import }).await?;
             let on_node = self.pairs.values().filter(|other| other.owner_id == original.owner_id).count();
-            let group = v1::BackupGroup { id: group_id, size: u32::try_from(on_node).unwrap_or(u32::MAX) };
+            let group = v1::BackupGroup {
+                id: group_id,
+                size: u32::try_from(on_node).unwrap_or(u32::MAX),
+                ..Default::default()
+            };
             let export = v1::ExportVolume {
                 name: original.name.clone(),
                 node: original.owner_id.clone(),

@@ -58,7 +58,7 @@ fn mount_kind(
     let (name, subpath) = match parts[..] {
         ["task"] => return MountKind::Anonymous { no_copy: false },
         ["upload"] => return MountKind::tmpfs(None, None),
-        ["", ..] => return MountKind::Bind { source: source.to_owned(), create: false },
+        ["", ..] => return MountKind::bind(source.to_owned()),
         ["external", name] => return MountKind::volume(name.to_owned()),
         ["image" | "file"] => {
             label(Stack::ANONYMOUS_LABEL, &spec.name);
