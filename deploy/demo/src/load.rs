@@ -13,6 +13,8 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 const TEST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Each worker's delay between requests, so that the demo does not saturate the machine.
 const REQUEST_DELAY: Duration = Duration::from_millis(2);
+/// The delay of a load that a test controls. Other tests need the processor too.
+const TEST_REQUEST_DELAY: Duration = Duration::from_millis(10);
 const MAX_RESPONSE_BYTES: u64 = 64 << 10;
 
 static IS_STDIN_CLOSED: AtomicBool = AtomicBool::new(false);
@@ -52,8 +54,8 @@ pub fn check(address: &str) -> Result<(), String> {
 pub fn run(address: &str, length: Length, connections: usize) -> Result<(), String> {
     let target = resolve(address)?;
     let mut total = RequestCounts::default();
-    let (seconds, timeout) = match length {
-        Length::Seconds(seconds) => (seconds, TIMEOUT),
+    let (seconds, timeout, delay) = match length {
+        Length::Seconds(seconds) => (seconds, TIMEOUT, REQUEST_DELAY),
         Length::UntilEof => {
             total.add(request_within(target, TEST_RESPONSE_TIMEOUT));
             println!("started");
@@ -61,12 +63,12 @@ pub fn run(address: &str, length: Length, connections: usize) -> Result<(), Stri
                 let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
                 IS_STDIN_CLOSED.store(true, Ordering::Relaxed);
             });
-            (MAX_RUN_SECONDS, TEST_RESPONSE_TIMEOUT)
+            (MAX_RUN_SECONDS, TEST_RESPONSE_TIMEOUT, TEST_REQUEST_DELAY)
         }
     };
     let deadline = Instant::now() + Duration::from_secs(seconds.min(MAX_RUN_SECONDS));
     let workers: Vec<_> = (0..connections.clamp(1, MAX_CONNECTIONS))
-        .map(|_| std::thread::spawn(move || run_worker(target, deadline, timeout)))
+        .map(|_| std::thread::spawn(move || run_worker(target, deadline, timeout, delay)))
         .collect();
     for worker in workers {
         let tally = worker.join().map_err(|_| "a worker thread panicked".to_owned())?;
@@ -85,14 +87,14 @@ pub fn run(address: &str, length: Length, connections: usize) -> Result<(), Stri
     Ok(())
 }
 
-fn run_worker(target: SocketAddr, deadline: Instant, timeout: Duration) -> RequestCounts {
+fn run_worker(target: SocketAddr, deadline: Instant, timeout: Duration, delay: Duration) -> RequestCounts {
     let mut tally = RequestCounts::default();
     let mut is_last = false;
     while !is_last && Instant::now() < deadline {
         // One request follows the end of stdin, so that the counts include the final state.
         is_last = IS_STDIN_CLOSED.load(Ordering::Relaxed);
         tally.add(request_within(target, timeout));
-        std::thread::sleep(REQUEST_DELAY);
+        std::thread::sleep(delay);
     }
     tally
 }

@@ -204,8 +204,20 @@ impl Cluster {
         &mut self.nodes[usize::from(number) - 1]
     }
 
+    /// Runs checks that share this cluster, which saves its start-up. Each one finds a cluster without services.
+    pub fn run_in_turn(self, checks: &[fn(&Self)]) {
+        for check in checks {
+            check(&self);
+            self.remove_services();
+        }
+    }
+
     /// Removes every service, and asserts that no resources remain on the hosts.
     pub fn finish(self) {
+        self.remove_services();
+    }
+
+    fn remove_services(&self) {
         let services = self.ctl_ok("service ls -q");
         let mut remove = vec!["service", "rm"];
         remove.extend(services.lines());
@@ -214,7 +226,7 @@ impl Cluster {
         }
         eventually("nothing is left on the hosts", || {
             let remaining: BTreeSet<String> =
-                (1..=self.options.nodes).flat_map(|number| leaks::on_node(&self, number)).collect();
+                (1..=self.options.nodes).flat_map(|number| leaks::on_node(self, number)).collect();
             if remaining.is_empty() { Ok(()) } else { Err(format!("{remaining:?}\n{}", self.logs())) }
         });
     }

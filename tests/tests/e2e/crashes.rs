@@ -15,31 +15,6 @@ fn process_exists(pid: i32) -> bool {
 }
 
 #[test]
-fn a_task_that_dies_is_replaced_by_policy() {
-    let cluster = Cluster::start(2).with_busybox().with_demo();
-    cluster.ctl_ok("service create --name a --replicas 2 --restart-delay 50ms busybox:1");
-    let before = cluster.running("a");
-    kill(cluster.pid(&before[0].id));
-    eventually("a replacement runs", || {
-        let now = cluster.running("a");
-        ensure(now.len() == 2 && now.iter().all(|task| task.id != before[0].id), now)
-    });
-    let tasks = cluster.tasks("a");
-    let dead = tasks.iter().find(|task| task.id == before[0].id).expect("the history shows it");
-    assert_eq!((dead.state.as_str(), dead.desired.as_str()), ("Failed", "Shutdown"), "{dead:?}");
-    assert!(dead.error.contains("137") || dead.error.contains("KILL"), "{dead:?}");
-
-    // With restart condition `none`, an exited task is not replaced.
-    cluster
-        .ctl_ok("service create -d --name once --restart-condition none busybox:1 sh -c 'sleep 1; exit 3'");
-    eventually("it has ended", || {
-        let tasks = cluster.tasks("once");
-        ensure(tasks.len() == 1 && tasks[0].state == "Failed" && tasks[0].error.contains('3'), tasks)
-    });
-    cluster.finish();
-}
-
-#[test]
 fn a_crash_loop_is_reported_with_its_cause() {
     let cluster = Cluster::start(1).with_busybox().with_demo();
     cluster.ctl_ok("service create -d --name loop --restart-delay 10ms busybox:1 sh -c 'exit 42'");

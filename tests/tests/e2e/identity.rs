@@ -141,6 +141,7 @@ impl Load {
                 let address = addresses[count as usize % addresses.len()];
                 failed.extend(try_get(address).err());
                 count += 1;
+                std::thread::sleep(std::time::Duration::from_millis(if count > 100 { 5 } else { 0 }));
             }
             (count, failed)
         });

@@ -65,6 +65,10 @@ fn list_commands_support_filters_and_formats() {
     let cluster = Cluster::start(2).with_busybox().with_demo();
     cluster.ctl_ok("service create --name web --replicas 2 -l team=shop -p 8080:80 demo:1");
     cluster.ctl_ok("service create --name db busybox:1");
+    for (flag, is_listed) in [("--label-add disk=ssd", true), ("--label-rm disk", false)] {
+        cluster.ctl_ok(&format!("node update {flag} node-2"));
+        assert_eq!(cluster.ctl_ok("node inspect node-2").contains("ssd"), is_listed);
+    }
     let names = cluster.ctl_ok("service ls --format '{{.Name}} {{.Replicas}}' --filter label=team=shop");
     assert_eq!(names, "web 2/2\n");
     let ids = cluster.ctl_ok("service ls -q");

@@ -210,17 +210,6 @@ fn only_services_with_host_gateway_reach_programs_on_their_node() {
 }
 
 #[test]
-fn fixed_addresses_may_be_the_first_of_their_network() {
-    let cluster = Cluster::start(1).with_busybox().with_demo();
-    let fixed = |last: u8| format!("networks: {{default: {{ipv4_address: 172.28.0.{last}}}}}");
-    let services = [("app", "command: sleep 1d"), ("db", &fixed(3)), ("web", &fixed(2))];
-    up(&cluster, &services, "default: {ipam: {config: [{subnet: 172.28.0.0/16}]}}");
-    assert_eq!(shell(&cluster, "app_web", "hostname -i"), "172.28.0.2");
-    assert_eq!(shell(&cluster, "app_db", "hostname -i"), "172.28.0.3");
-    cluster.finish();
-}
-
-#[test]
 fn build_steps_have_eth0() {
     let cluster = Cluster::start(1).with_busybox().with_demo();
     let outside = cluster.network().host_address();

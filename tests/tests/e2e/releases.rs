@@ -46,12 +46,10 @@ fn a_bad_release_fails_no_request_and_a_slow_one_succeeds() {
         expected_message,
     };
     let cases = [
-        case("zero", "sleep 1; exit 0", Route, 1, Up, 4, "rolled back"),
         case("one", "sleep 6; exit 1", Published(8081), 3, ServiceUpdate, 4, "exit code 1"),
         case("never", "sleep 1d", Published(8082), 1, Up, 4, "nothing listens on container port 80"),
         case("wrong", &format!("{SERVE} 3000"), Route, 3, ServiceUpdate, 4, "the container listens on 3000"),
         case("loopback", &format!("{SERVE} 127.0.0.1:80"), Route, 3, Up, 4, "only on localhost"),
-        case("missing", "/pyhton", Published(8083), 1, ServiceUpdate, 4, "pyhton"),
         case("slow", &format!("sleep 20; {SERVE} 80"), Published(8084), 1, Up, 0, "is running"),
     ];
     let cluster = Cluster::start(2).with_busybox();

@@ -73,11 +73,29 @@ fn a_crashed_container_keeps_its_files_identity_and_log() {
 }
 
 #[test]
-fn restart_stops_the_container_gracefully_and_keeps_its_files() {
+fn containers_restart_as_their_policy_says() {
+    let shop = Project::start("");
+    for check in [
+        restart_stops_the_container_gracefully_and_keeps_its_files,
+        the_task_ends_when_the_policy_allows_no_restart,
+        a_crash_loop_is_reported_and_can_be_killed,
+        a_sidecar_outlasts_a_crash_loop_of_its_primary,
+        a_new_version_that_crashes_is_rolled_back,
+        a_sidecar_restarts_with_its_primary_task,
+    ] {
+        check(&shop);
+        shop.ok("down --volumes -t 0");
+    }
+    shop.0.finish();
+}
+
+fn restart_stops_the_container_gracefully_and_keeps_its_files(shop: &Project) {
     let script =
         "trap \"echo stop >> /log; exit\" TERM; echo start >> /log; echo x >> /copy; sleep 1d & wait";
-    let shop =
-        Project::start(&compose(&[service("app", script, "restart: 'no', volumes: ['./copy:/copy']")]));
+    shop.write(
+        "compose.yaml",
+        &compose(&[service("app", script, "restart: 'no', volumes: ['./copy:/copy']")]),
+    );
     shop.write("copy", "local\n");
     shop.ok("up");
     let before = shop.ok("ps -aq");
@@ -85,24 +103,25 @@ fn restart_stops_the_container_gracefully_and_keeps_its_files() {
     assert_eq!(shop.ok(&format!("{INSPECT_RESTARTS} app.1")), "1 running\n");
     shop.wait_for("exec app cat /log /copy", "start\nstop\nstart\nlocal\nx\nx\n");
     assert_eq!(shop.ok("ps -aq"), before);
-    wait_for_text(&shop, "status", 0, "");
-    shop.0.finish();
+    wait_for_text(shop, "status", 0, "");
 }
 
-#[test]
-fn the_task_ends_when_the_policy_allows_no_restart() {
-    let shop = Project::start(&compose(&[
-        service("limited", COUNTER, "restart: 'on-failure:1'"),
-        service("done", COUNTER, "restart: on-failure"),
-        service("replaced", COUNTER, "restart: always, x-swarm: {restart_in_place: false}"),
-    ]));
+fn the_task_ends_when_the_policy_allows_no_restart(shop: &Project) {
+    shop.write(
+        "compose.yaml",
+        &compose(&[
+            service("limited", COUNTER, "restart: 'on-failure:1'"),
+            service("done", COUNTER, "restart: on-failure"),
+            service("replaced", COUNTER, "restart: always, x-swarm: {restart_in_place: false}"),
+        ]),
+    );
     shop.ok("up --monitor");
-    exit_with(&shop, "limited", 3);
+    exit_with(shop, "limited", 3);
     shop.wait_for(&format!("{INSPECT_RESTARTS} limited.1"), "1 running\n");
-    exit_with(&shop, "limited", 3);
-    exit_with(&shop, "done", 0);
-    exit_with(&shop, "replaced", 3);
-    wait_for_text(&shop, "status", 1, "exit code 3; the restart policy allows no more restarts");
+    exit_with(shop, "limited", 3);
+    exit_with(shop, "done", 0);
+    exit_with(shop, "replaced", 3);
+    wait_for_text(shop, "status", 1, "exit code 3; the restart policy allows no more restarts");
     shop.wait_for(&format!("{INSPECT_RESTARTS} done.1"), "0 complete\n");
     shop.wait_for("logs --raw replaced", "run 1\nrun 1\n");
     // A container that completed keeps its files for its next start.
@@ -117,17 +136,15 @@ fn the_task_ends_when_the_policy_allows_no_restart() {
             }
         });
     }
-    shop.0.finish();
 }
 
-#[test]
-fn a_crash_loop_is_reported_and_can_be_killed() {
+fn a_crash_loop_is_reported_and_can_be_killed(shop: &Project) {
     let script = format!("[ -e /runs ] && exit 4; {COUNTER}");
-    let shop = Project::start(&compose(&[service("app", &script, "restart: always")]));
+    shop.write("compose.yaml", &compose(&[service("app", &script, "restart: always")]));
     shop.ok("up --monitor");
-    exit_with(&shop, "app", 3);
-    wait_for_text(&shop, "status", 1, "app.1 failed repeatedly: exit code 4");
-    wait_for_text(&shop, "ps", 0, "Restarting");
+    exit_with(shop, "app", 3);
+    wait_for_text(shop, "status", 1, "app.1 failed repeatedly: exit code 4");
+    wait_for_text(shop, "ps", 0, "Restarting");
     shop.wait_for("service ls --format '{{.Replicas}}'", "0/1\n");
     eventually("an unchanged up fails", || match shop.run("up") {
         up if up.code == 1 && up.stderr.contains("shop_app is not running") => Ok(()),
@@ -136,22 +153,19 @@ fn a_crash_loop_is_reported_and_can_be_killed() {
     assert_eq!(shop.ok("kill app"), "shop_app\n");
     assert_eq!(shop.ok("ps -q"), "");
     assert_eq!(shop.0.tasks("shop_app").len(), 1);
-    shop.0.finish();
 }
 
-#[test]
-fn a_sidecar_outlasts_a_crash_loop_of_its_primary() {
+fn a_sidecar_outlasts_a_crash_loop_of_its_primary(shop: &Project) {
     let script = "echo x >> /runs; case $$(busybox wc -l < /runs) in 1) until [ -s /exit ]; do sleep 0.05; done;; \
                   6) sleep 1d;; esac; exit 3";
     let sidecar = service("side", "sleep 1d", "restart: 'no', network_mode: 'service:app'");
-    let shop = Project::start(&compose(&[service("app", script, "restart: always"), sidecar]));
+    shop.write("compose.yaml", &compose(&[service("app", script, "restart: always"), sidecar]));
     shop.ok("up --monitor");
     let before = shop.ok("ps -aq");
-    exit_with(&shop, "app", 3);
+    exit_with(shop, "app", 3);
     shop.wait_for(&format!("{INSPECT_RESTARTS} app.1"), "5 running\n");
     shop.wait_for("exec side echo runs", "runs\n");
     assert_eq!(shop.ok("ps -aq"), before);
-    shop.0.finish();
 }
 
 #[test]
@@ -172,9 +186,8 @@ fn crashes_until_an_updated_dependency_is_ready_cause_no_rollback() {
     shop.0.finish();
 }
 
-#[test]
-fn a_new_version_that_crashes_is_rolled_back() {
-    let shop = Project::start(&compose(&[service("app", "sleep 1d", "")]));
+fn a_new_version_that_crashes_is_rolled_back(shop: &Project) {
+    shop.write("compose.yaml", &compose(&[service("app", "sleep 1d", "")]));
     shop.ok("up --monitor");
     for keys in ["", "healthcheck: {test: [CMD, 'false'], start_period: 1h}"] {
         shop.write("compose.yaml", &compose(&[service("app", "echo my reason; sleep 0.3; exit 3", keys)]));
@@ -182,7 +195,6 @@ fn a_new_version_that_crashes_is_rolled_back() {
         assert!(up.code == 4 && up.stderr.contains("exit code 3"), "{keys}: {up:?}");
         assert!(up.stderr.contains("| my reason"), "{keys}: {up:?}");
     }
-    shop.0.finish();
 }
 
 #[test]
@@ -206,23 +218,24 @@ fn a_daemon_restart_loses_neither_a_pending_restart_nor_an_exit() {
     shop.0.finish();
 }
 
-#[test]
-fn a_sidecar_restarts_with_its_primary_task() {
-    let shop = Project::start(&compose(&[
-        service("app", &format!("busybox httpd -h /; {COUNTER}"), ""),
-        service("side", COUNTER, "network_mode: 'service:app'"),
-    ]));
+fn a_sidecar_restarts_with_its_primary_task(shop: &Project) {
+    shop.write(
+        "compose.yaml",
+        &compose(&[
+            service("app", &format!("busybox httpd -h /; {COUNTER}"), ""),
+            service("side", COUNTER, "network_mode: 'service:app'"),
+        ]),
+    );
     shop.ok("up --monitor");
     let tasks = shop.ok("ps -aq");
     let page = "exec side busybox timeout 5 busybox wget -qO- http://127.0.0.1/runs";
-    exit_with(&shop, "app", 3);
+    exit_with(shop, "app", 3);
     shop.wait_for(page, "x\nx\n");
     shop.wait_for("logs --raw side", "run 1\nrun 2\n");
-    exit_with(&shop, "side", 3);
+    exit_with(shop, "side", 3);
     shop.wait_for("logs --raw side", "run 1\nrun 2\nrun 3\n");
     shop.wait_for(page, "x\nx\n");
     assert_eq!(shop.ok("ps -aq"), tasks);
-    shop.0.finish();
 }
 
 #[test]

@@ -24,6 +24,8 @@ pub fn files_containing(directory: &Path, texts: &[&str]) -> Vec<String> {
     let mut grep = Command::new("grep");
     // The patterns are passed on stdin, so that they too appear neither on disk nor in an argument.
     grep.args(["--recursive", "--text", "--files-with-matches", "--fixed-strings", "--file=-"]);
+    // The shims' program is a link to `swarmd`, which is large.
+    grep.arg("--exclude=.shim-*");
     let mut child =
         grep.arg(directory).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("grep starts");
     child.stdin.take().expect("a pipe").write_all(texts.join("\n").as_bytes()).expect("it reads");

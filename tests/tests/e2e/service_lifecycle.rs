@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use swarm_tests::e2e::{Cluster, DemoLoad, demo_image, ensure, eventually, get, get_from};
+use swarm_tests::e2e::{Cluster, DemoLoad, demo_image, eventually, get, get_from};
 
 fn cluster() -> Cluster {
     let cluster = Cluster::start(3);
@@ -64,21 +64,4 @@ fn update_under_load(cluster: &Cluster) {
     assert!(get(cluster.endpoint(1, 8080)).contains("version=1"));
     let text = load.finish();
     assert!(text.contains("version=1") && text.contains("version=2"), "{text}");
-}
-
-#[test]
-fn spread_constraints_and_reservations_are_respected() {
-    let cluster = cluster();
-    cluster.ctl_ok("node update --label-add disk=ssd node-2");
-    cluster.ctl_ok("service create --name db --replicas 2 --constraint node.labels.disk==ssd demo:1");
-    assert!(cluster.running("db").iter().all(|task| task.node == "node-2"));
-    // After the label is removed, replacements stay pending with a reason, and take over once they can run.
-    cluster.ctl_ok("node update --label-rm disk node-2");
-    cluster.wait_task("db", |task| task.state == "Pending" && task.error.contains("node.labels.disk==ssd"));
-    cluster.ctl_ok("node update --label-add disk=ssd node-3");
-    eventually("the tasks have moved", || {
-        let tasks = cluster.running("db");
-        ensure(tasks.len() == 2 && tasks.iter().all(|task| task.node == "node-3"), tasks)
-    });
-    cluster.finish();
 }

@@ -14,8 +14,16 @@ fn cluster() -> Cluster {
 }
 
 #[test]
-fn a_command_runs_in_any_task_through_any_manager() {
+fn tasks_are_accessible_through_any_manager() {
     let cluster = cluster();
+    an_interactive_run_container_lives_as_long_as_its_session(&cluster);
+    files_stats_and_processes_are_read_from_any_node(&cluster);
+    a_shell_in_a_task_has_the_operators_terminal(&cluster);
+    a_command_runs_in_any_task_through_any_manager(&cluster);
+    cluster.finish();
+}
+
+fn a_command_runs_in_any_task_through_any_manager(cluster: &Cluster) {
     for manager in 1..=3 {
         for task in cluster.running("web") {
             let shell = ["exec", &task.name, "sh", "-c", "hostname; echo err >&2; exit 7"];
@@ -46,7 +54,6 @@ fn a_command_runs_in_any_task_through_any_manager() {
     assert!(output.code == 0 && output.stdout.as_bytes() == input, "{} bytes came", output.stdout.len());
     let trail = cluster.ctl_ok("events --type task --filter verb=exec");
     assert!(trail.contains("web.1") && trail.contains("root@node-2"), "{trail}");
-    cluster.finish();
 }
 
 struct TerminalSession {
@@ -91,10 +98,8 @@ impl TerminalSession {
     }
 }
 
-#[test]
-fn a_shell_in_a_task_has_the_operators_terminal() {
-    let cluster = cluster();
-    let mut shell = TerminalSession::run(&cluster, 1, "exec -it web.2 sh");
+fn a_shell_in_a_task_has_the_operators_terminal(cluster: &Cluster) {
+    let mut shell = TerminalSession::run(cluster, 1, "exec -it web.2 sh");
     shell.wait_for("# ");
     shell.press("stty size; echo $TERM\r");
     shell.wait_for("30 100\r\nxterm\r\n");
@@ -106,7 +111,7 @@ fn a_shell_in_a_task_has_the_operators_terminal() {
     shell.press("exit 5\r");
     shell.expect_exit(5);
 
-    let mut left = TerminalSession::run(&cluster, 3, "exec -it web.2 sh -c 'echo ready; exec sleep 999'");
+    let mut left = TerminalSession::run(cluster, 3, "exec -it web.2 sh -c 'echo ready; exec sleep 999'");
     left.wait_for("ready");
     left.press("\x10\x11");
     left.wait_for("detached from web.2 on node-");
@@ -114,21 +119,18 @@ fn a_shell_in_a_task_has_the_operators_terminal() {
     assert!(cluster.ctl_ok("exec web.2 ps").contains("sleep 999"));
 
     cluster.ctl_ok("service create --name term --tty busybox:1 sh");
-    let mut attached = TerminalSession::run(&cluster, 2, "attach term");
+    let mut attached = TerminalSession::run(cluster, 2, "attach term");
     attached.press("echo $((40 + 2)); stty size\r");
     attached.wait_for("42\r\n30 100\r\n");
     attached.press("\x10\x11");
     attached.expect_exit(0);
-    let mut attached = TerminalSession::run(&cluster, 2, "attach term.1");
+    let mut attached = TerminalSession::run(cluster, 2, "attach term.1");
     attached.press("exit 3\r");
     attached.expect_exit(3);
-    cluster.finish();
 }
 
-#[test]
-fn an_interactive_run_container_lives_as_long_as_its_session() {
-    let cluster = cluster();
-    let mut shell = TerminalSession::run(&cluster, 2, "run -it --rm busybox:1 sh");
+fn an_interactive_run_container_lives_as_long_as_its_session(cluster: &Cluster) {
+    let mut shell = TerminalSession::run(cluster, 2, "run -it --rm busybox:1 sh");
     // The prompt was written before the client attached.
     shell.wait_for("# ");
     shell.press("stty size\r");
@@ -142,18 +144,15 @@ fn an_interactive_run_container_lives_as_long_as_its_session() {
     assert_eq!((short.code, short.stdout.as_str()), (4, "out\n"), "{short:?}");
     assert_eq!(cluster.ctl_ok("service ls --format {{.Name}}"), "web\n", "run leaves no service");
 
-    let mut left = TerminalSession::run(&cluster, 1, "run -it --name stays busybox:1 sh");
+    let mut left = TerminalSession::run(cluster, 1, "run -it --name stays busybox:1 sh");
     left.wait_for("# ");
     left.press("\x10\x11");
     left.wait_for("swarmctl attach stays");
     left.expect_exit(0);
     assert!(cluster.ctl_ok("exec stays ps").contains("sh"));
-    cluster.finish();
 }
 
-#[test]
-fn files_stats_and_processes_are_read_from_any_node() {
-    let cluster = cluster();
+fn files_stats_and_processes_are_read_from_any_node(cluster: &Cluster) {
     let tree = cluster.directory().join("tree");
     std::fs::create_dir_all(tree.join("empty")).unwrap();
     let content: String = (0..100_000).map(|number: u32| format!("{number}\n")).collect();
@@ -181,7 +180,6 @@ fn files_stats_and_processes_are_read_from_any_node() {
     assert_eq!(lines, ["web.1 1", "web.2 1", "web.3 1"]);
     let top = cluster.ctl_ok("top --format '{{.PID}} {{.Command}}' web.2");
     assert_eq!(top, "1 sleep 1000\n");
-    cluster.finish();
 }
 
 /// The number of containers on the host. Each prints consecutive numbers.

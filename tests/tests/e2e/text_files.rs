@@ -5,10 +5,16 @@ use std::fs;
 use swarm_test_support::run_bounded;
 use swarm_tests::e2e::{Cluster, busybox_image};
 
-fn cluster_with_busybox() -> Cluster {
+#[test]
+fn files_reach_builds_and_containers() {
     let cluster = Cluster::start(1);
     cluster.load(&busybox_image("localhost/busybox:1"));
-    cluster
+    cluster.run_in_turn(&[
+        a_scratch_context_is_not_pulled,
+        variables_are_decoded_and_secrets_stay_bytes,
+        a_utf16_dockerignore_excludes_files,
+        add_skips_an_archive_entry_without_a_name,
+    ]);
 }
 
 /// Writes `files` to a new directory and returns its path.
@@ -26,9 +32,7 @@ fn utf16(text: &str) -> Vec<u8> {
     format!("\u{feff}{}", text.replace('\n', "\r\n")).encode_utf16().flat_map(u16::to_le_bytes).collect()
 }
 
-#[test]
-fn variables_are_decoded_and_secrets_stay_bytes() {
-    let cluster = cluster_with_busybox();
+fn variables_are_decoded_and_secrets_stay_bytes(cluster: &Cluster) {
     let compose = "services:\n  web:\n    image: localhost/busybox:1\n    init: true\n    command: sleep 100000\n    \
                    environment: {WORD: \"${WORD:-default}\"}\n";
     let files = [
@@ -36,7 +40,7 @@ fn variables_are_decoded_and_secrets_stay_bytes() {
         (".env", b"# caf\xe9\nWORD=mine\n"),
         ("app.env", &utf16("WORD=café\n")),
     ];
-    let app = write(&cluster, "app", &files);
+    let app = write(cluster, "app", &files);
     let up = run_bounded(cluster.ctl_command(1, "up").current_dir(&app).env_remove("WORD")).expect("up ends");
     assert!(up.status.success(), "{up:?}");
     assert_eq!(cluster.ctl_ok("exec app_web sh -c 'echo $WORD'"), "mine\n");
@@ -47,12 +51,9 @@ fn variables_are_decoded_and_secrets_stay_bytes() {
     cluster.ctl_ok(&[&create[..], &["localhost/busybox:1", "sleep", "100000"]].concat());
     let shown = cluster.ctl_ok("exec flag sh -c 'echo $WORD; wc -c < /run/secrets/raw'");
     assert_eq!(shown, format!("café\n{}\n", files[2].1.len()));
-    cluster.finish();
 }
 
-#[test]
-fn a_utf16_dockerignore_excludes_files() {
-    let cluster = cluster_with_busybox();
+fn a_utf16_dockerignore_excludes_files(cluster: &Cluster) {
     let dockerfile =
         b"FROM localhost/busybox:1\nCOPY . /c/\nRUN test -e /c/public.txt && test ! -e /c/private.txt\n";
     let files = [
@@ -61,24 +62,18 @@ fn a_utf16_dockerignore_excludes_files() {
         ("private.txt", b"x"),
         ("public.txt", b"x"),
     ];
-    cluster.ctl_ok(&["image", "build", "-t", "localhost/t", &write(&cluster, "source", &files)]);
-    cluster.finish();
+    cluster.ctl_ok(&["image", "build", "-t", "localhost/t", &write(cluster, "ignored", &files)]);
 }
 
-#[test]
-fn a_scratch_context_is_not_pulled() {
-    let cluster = Cluster::start(1);
-    let source = write(&cluster, "source", &[("Dockerfile", b"FROM base\nCOPY Dockerfile /\n")]);
+fn a_scratch_context_is_not_pulled(cluster: &Cluster) {
+    let source = write(cluster, "source", &[("Dockerfile", b"FROM base\nCOPY Dockerfile /\n")]);
     cluster.ctl_ok(&format!(
         "image build -t localhost/t --build-context base=docker-image://scratch '{source}'"
     ));
     assert!(cluster.ctl_ok("image ls").contains("localhost/t"));
-    cluster.finish();
 }
 
-#[test]
-fn add_skips_an_archive_entry_without_a_name() {
-    let cluster = cluster_with_busybox();
+fn add_skips_an_archive_entry_without_a_name(cluster: &Cluster) {
     let mut archive = tar::Builder::new(Vec::new());
     for (name, content) in [("", "skipped"), ("f", "kept")] {
         let mut header = tar::Header::new_ustar();
@@ -91,7 +86,6 @@ fn add_skips_an_archive_entry_without_a_name() {
     }
     let archive = archive.into_inner().expect("writes to memory succeed");
     let dockerfile = b"FROM localhost/busybox:1\nADD a.tar /\nRUN test \"$(cat /f)\" = kept\n";
-    let source = write(&cluster, "source", &[("Dockerfile", dockerfile), ("a.tar", &archive)]);
+    let source = write(cluster, "archive", &[("Dockerfile", dockerfile), ("a.tar", &archive)]);
     cluster.ctl_ok(&["image", "build", "-t", "localhost/t", &source]);
-    cluster.finish();
 }

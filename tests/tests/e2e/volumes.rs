@@ -126,7 +126,7 @@ const WRITER: &str = "cd /data; [ -e large ] || dd if=/dev/urandom of=large bs=1
     [ -e sums ] && md5sum -c sums >> found 2>&1; trap 'md5sum large log > sums; exit 0' TERM; \
     n=$(cat log 2>/dev/null | wc -l); \
     while :; do n=$((n+1)); echo $n >> log; \
-    dd if=/dev/urandom of=large bs=4k count=1 seek=$((n * 7 % 12000)) conv=notrunc 2>/dev/null; done";
+    dd if=/dev/urandom of=large bs=4k count=1 seek=$((n * 7 % 12000)) conv=notrunc 2>/dev/null; sleep 0.01; done";
 
 fn create_writer(cluster: &Cluster) -> String {
     let flags =

@@ -21,6 +21,7 @@ impl WebService {
         cluster.ctl_ok("network create app");
         let common = "--name web --mode global --update-monitor 300ms -p 8080:80 --network app";
         cluster.ctl_ok(&format!("service create {common} {flags} demo:1"));
+        assert_eq!(cluster.ctl_ok("service ls --format {{.Mode}}"), "global\n");
         let mut tasks = cluster.wait_running("web", nodes.into());
         tasks.sort_by(|a, b| a.node.cmp(&b.node));
         let tasks = tasks.into_iter().map(|task| (task.clone(), cluster.pid(&task.id))).collect();
@@ -130,6 +131,9 @@ fn a_crashed_container_restarts_without_a_manager_and_is_kept_afterwards() {
         let now = web.cluster.running("web");
         if now.len() == 3 && now.iter().all(|task| task.id != id) { Ok(()) } else { Err(format!("{now:?}")) }
     });
+    let dead = web.cluster.tasks("web").into_iter().find(|task| task.id == id).expect("the history shows it");
+    assert_eq!((dead.state.as_str(), dead.desired.as_str()), ("Failed", "Shutdown"), "{dead:?}");
+    assert!(dead.error.contains("137"), "{dead:?}");
     web.cluster.finish();
 }
 
