@@ -135,6 +135,9 @@ fn a_backup_succeeds_without_room_for_the_other_volumes(app: &App) {
     app.run("exec shop sh -c 'for it in db media; do head -c 2500000 /dev/urandom > /$it/file; done'");
     back_up().assert_stderr("the backup set is incomplete: cannot back up volume sets_media");
     assert_eq!(sets(), "true\nfalse\n");
+    app.run("stop -t 0");
+    let restored = app.run("volume restore --force sets_db").stderr;
+    assert!(restored.contains("incomplete set") && !restored.contains("volume restore"), "{restored}");
 }
 
 fn a_plan_names_what_runs_again(app: &App) {
@@ -183,6 +186,9 @@ fn read_only_project_files_follow_a_drain(app: &App) {
     shows("edited");
     app.run(&format!("node update --detach --availability drain {}", home.node));
     shows("deployed");
+    app.run("stack plan");
+    app.up(&file);
+    app.write("app.conf", "live\n");
     app.run(&format!("node update --availability active {}", home.node));
-    shows("edited");
+    shows("live");
 }

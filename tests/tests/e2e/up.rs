@@ -88,7 +88,10 @@ fn an_application_is_deployed_updated_rolled_back_and_removed() {
     assert!(get(address).contains("version=1"));
 
     let before = shop.tasks();
-    assert_eq!(shop.run_ok("stack plan").stdout, "stack shop: nothing would change\n");
+    assert_eq!(
+        shop.run_ok("stack plan").stdout,
+        "stack shop: nothing would change\n  > service shop_migrate has exited, and up would run it again\n"
+    );
     shop.run_ok("up");
     assert_eq!(shop.tasks(), before, "running services that did not change are left alone");
     let log = shop.read_file("shop_db.1", "/data/log");

@@ -218,7 +218,7 @@ pub async fn restore(client: &Client, args: VolumeRestoreArgs) -> Result<()> {
     }
     let backup = download(client, request).await?;
     report_restored(&name, &backup);
-    if let Some(volume) = existing {
+    if let Some(volume) = existing.filter(|_| !backup.incomplete) {
         for other in mounted_with(&volume, "", &list_all(client).await.unwrap_or_default()) {
             eprintln!(
                 "note: volume {0}, which is mounted together with {name}, is unchanged. To restore it to the same \
@@ -261,6 +261,12 @@ pub fn report_restored(volume: &str, backup: &v1::Backup) {
         eprintln!(
             "warning: that backup is not consistent, so a database may not start from it. For older backups, \
              see swarmctl volume backups"
+        );
+    }
+    if backup.incomplete {
+        eprintln!(
+            "warning: that backup is from an incomplete set, so the volumes that are mounted with {volume} may have no \
+             backup from the same instant. For complete sets, see swarmctl volume backups {volume}"
         );
     }
     if backup.unverified {

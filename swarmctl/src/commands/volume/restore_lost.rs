@@ -78,7 +78,7 @@ pub async fn run_all(
     }
     if !failed.is_empty() {
         return Err(Failure::failed(format!("volumes that were not restored: {}", failed.join(", ")))
-            .hint("fix the errors above and repeat the command; services that use these volumes cannot start until then"));
+            .hint("fix the errors above and repeat the command; until then, a service that uses these volumes can start only with fallback files"));
     }
     if lost.is_empty() {
         println!(

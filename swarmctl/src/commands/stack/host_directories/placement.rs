@@ -16,6 +16,7 @@ use crate::local_node;
 pub struct ClusterSnapshot {
     /// Whether volumes may use host paths: the caller is an admin on Linux, and the cluster's version supports them.
     pub allows_host_paths: bool,
+    has_fallback_files: bool,
     nodes: Vec<v1::Node>,
     /// The deployed services of the stack, by full name.
     deployed_services: BTreeMap<String, ServiceSpec>,
@@ -34,6 +35,7 @@ impl ClusterSnapshot {
             async { client.operators().list(v1::ListOperatorsRequest {}).await },
         );
         let (settings, mut cluster) = (settings?.into_inner(), Self::default());
+        cluster.has_fallback_files = settings.state_format >= Some(swarm_model::FallbackFiles::FORMAT);
         cluster.nodes = nodes?.into_inner().nodes;
         match operators {
             Err(status) if status.code() == tonic::Code::PermissionDenied => {}
@@ -145,11 +147,19 @@ impl ClusterSnapshot {
             }
             next += 1;
         }
+        let is_inactive =
+            node.spec.as_ref().is_some_and(|it| it.availability() != v1::NodeAvailability::Active);
         let obstacle = |path: &ProjectPath| {
+            let directory = volumes.get(&path.dedicated_volume).and_then(|it| it.directory.as_ref());
+            let is_mounted = directory.is_some_and(|it| it.node_id == node.id);
             path.mounts.iter().filter_map(|(service, _)| stack.services.get(service)).find_map(|member| {
                 let exclusion = excluded.iter().find(|(spec, _)| spec.name == member.spec.name);
                 let preference = || self.upload_reason(&member.spec, path).filter(|_| path.volume.is_none());
-                exclusion.map(|(_, reason)| reason.clone()).or_else(preference)
+                // A service that runs with the path's fallback files keeps the mount, and returns with the node.
+                let fails_over = is_mounted && self.has_fallback_files && member.spec.on_node_loss.is_none();
+                let inactive =
+                    (is_inactive && !fails_over).then(|| "this node is drained or paused".to_owned());
+                inactive.or_else(|| exclusion.map(|(_, reason)| reason.clone())).or_else(preference)
             })
         };
         let paths = stack.project_paths.iter();
@@ -171,8 +181,6 @@ impl ClusterSnapshot {
         let mut data_nodes = owners.chain(self.bind_mount_nodes.get(name).into_iter().flatten());
         if spec.mode.is_global() {
             Some(format!("{name} runs on every node"))
-        } else if node.spec.as_ref().is_some_and(|it| it.availability() != v1::NodeAvailability::Active) {
-            Some("this node is drained or paused".to_owned())
         } else if !satisfies_constraints(spec, node) {
             Some(format!("the placement constraints of {name} exclude this node"))
         } else if spec.on_node_loss.is_some_and(|it| it != OnNodeLoss::Wait)
