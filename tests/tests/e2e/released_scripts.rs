@@ -54,7 +54,7 @@ fn scripts_for_either_release_work() {
     let checks: [(&str, Check); 5] = [
         ("grace", a_plain_timeout_only_extends_the_grace_period),
         ("ports", a_closed_port_is_a_warning_and_a_time_filter_only_removes_log_lines),
-        ("sets", a_backup_succeeds_without_room_for_the_other_volumes),
+        ("sets", a_backup_succeeds_without_space_for_the_other_volumes),
         ("seed", a_plan_names_what_runs_again),
         ("flags", the_flags_of_a_bind_volume_take_effect),
     ];
@@ -113,7 +113,7 @@ fn a_closed_port_is_a_warning_and_a_time_filter_only_removes_log_lines(app: &App
     assert_eq!(app.run("logs --until 0s --tail 1 web").stdout, all);
 }
 
-fn a_backup_succeeds_without_room_for_the_other_volumes(app: &App) {
+fn a_backup_succeeds_without_space_for_the_other_volumes(app: &App) {
     app.up(&format!(
         "services: {{shop: {{{BASE}, volumes: ['db:/db', 'media:/media'], \
          deploy: {{placement: {{constraints: [node.hostname==node-1]}}}}}}}}\nvolumes: {{db: , media: }}"
