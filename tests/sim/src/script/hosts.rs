@@ -24,7 +24,7 @@ impl TestWorld {
     }
 
     pub(super) fn start_agent(&mut self, host: usize, node: NodeId, engine: EngineDescription) {
-        self.sim.hosts[host].engine = engine.clone();
+        (self.sim.hosts[host].node, self.sim.hosts[host].engine) = (node, engine.clone());
         self.agents.push(Agent::new(node, engine));
         self.schedule_step(host, Duration::ZERO);
     }
