@@ -11,6 +11,21 @@ fn ctl_with_stdin(cluster: &Cluster, number: u16, arguments: impl Arguments, lin
     cluster.ctl_with_stdin(number, arguments, format!("{line}\n").as_bytes())
 }
 
+fn files_containing(directory: &Path, text: &str) -> Vec<String> {
+    let mut found = Vec::new();
+    for entry in std::fs::read_dir(directory).expect("a directory").flatten() {
+        let path = entry.path();
+        if path.is_dir() {
+            found.extend(files_containing(&path, text));
+        } else if let Ok(bytes) = std::fs::read(&path)
+            && bytes.windows(text.len()).any(|window| window == text.as_bytes())
+        {
+            found.push(path.display().to_string());
+        }
+    }
+    found
+}
+
 #[test]
 fn a_locked_manager_exposes_no_data_and_resumes_when_unlocked() {
     let mut cluster = Cluster::start(1).with_demo();
@@ -27,7 +42,7 @@ fn a_locked_manager_exposes_no_data_and_resumes_when_unlocked() {
     assert_ne!(first, second);
     let manager = cluster.data(1).join("manager");
     for secret in [&data_key, &first, &second, "PRIVATE KEY-----\nM", "c4n4ry-9f2e"] {
-        assert_eq!(crate::secrets::files_containing(&manager, &[secret]), [] as [String; 0], "{secret}");
+        assert_eq!(files_containing(&manager, secret), [] as [String; 0], "{secret}");
     }
     let credentials = std::fs::read_to_string(cluster.data(1).join("node.pem")).expect("a file");
     assert!(!credentials.contains("BEGIN PRIVATE KEY"), "{credentials}");

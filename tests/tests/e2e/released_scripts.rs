@@ -184,7 +184,7 @@ fn read_only_project_files_follow_a_drain(app: &App) {
         app.cluster.wait_stdout(read, |text| text == format!("{expected}\nstyle\n"));
     };
     shows("edited");
-    app.run(&format!("node update --detach --availability drain {}", home.node));
+    app.run(&format!("node update --availability drain {}", home.node));
     shows("deployed");
     app.run("stack plan");
     app.up(&file);
