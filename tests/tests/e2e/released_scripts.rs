@@ -186,7 +186,7 @@ fn read_only_project_files_follow_a_drain(app: &App) {
     shows("edited");
     app.run(&format!("node update --availability drain {}", home.node));
     shows("deployed");
-    app.run("stack plan");
+    app.run("stack plan --project-files auto");
     app.up(&file);
     app.write("app.conf", "live\n");
     app.run(&format!("node update --availability active {}", home.node));
