@@ -240,7 +240,7 @@ fn slot_data_location(task: &Task, record: &ServiceRecord, store: &Store) -> Dat
 
 fn may_run_to_completion(spec: &swarm_model::ServiceSpec) -> bool {
     let is_server = !spec.ports.is_empty() || spec.has_route_backends();
-    spec.mode.is_job() || spec.task.restart.condition != swarm_model::RestartCondition::Any && !is_server
+    spec.mode.is_job() || spec.task.restart.condition == swarm_model::RestartCondition::None && !is_server
 }
 
 /// Removes and returns the actions that do not fit into one entry. A plan with an update status or a rollback is never
