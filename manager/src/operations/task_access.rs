@@ -7,7 +7,7 @@ use swarm_model::{ManagerMessage, OperatorRole, Principal, TaskStreamCall};
 
 use super::{OperationError, Operations};
 use crate::engine::AGENT_POLL_INTERVAL;
-use choose_task::{has_container, not_running_error};
+use choose_task::{has_container, has_process, not_running_error};
 
 pub(super) use choose_task::choose_volume_writer;
 pub use choose_task::{choose_best_task, choose_only_task};
@@ -115,7 +115,9 @@ impl Operations {
             Err(error) => return Err(error.into()),
         };
         let has_ended = named.status.state.is_final() && named.task.node.is_some();
-        if has_container(&named) || allows_ended && has_ended && !target.contains('.') {
+        if has_process(&named)
+            || !target.contains('.') && (has_container(&named) || allows_ended && has_ended)
+        {
             return Ok(named);
         }
         // A slot's newest task may not run yet while its predecessor still does. A task ID selects only that task.

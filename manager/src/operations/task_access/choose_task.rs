@@ -10,7 +10,8 @@ const MAX_LISTED_TASKS: usize = 10;
 
 /// Fails unless the service or slot has exactly one running task. `target` is the name that the operator used.
 pub fn choose_only_task(target: &str, tasks: Vec<TaskView>) -> Result<TaskView, ApiError> {
-    // Two tasks of a slot may run during a replacement. The newer one has the service's current spec.
+    // Two tasks of a slot may run during a replacement. The newer one has the service's current spec, but accepts
+    // commands only when its process has started.
     let mut running: BTreeMap<u32, TaskView> = BTreeMap::new();
     let mut other = None;
     // Stopping tasks are chosen only if no other task runs.
@@ -21,7 +22,8 @@ pub fn choose_only_task(target: &str, tasks: Vec<TaskView>) -> Result<TaskView, 
             other = newer_task(other, task);
         } else {
             let slot = task.task.slot;
-            let chosen = newer_task(running.remove(&slot), task);
+            let candidates = running.remove(&slot).into_iter().chain([task]);
+            let chosen = candidates.max_by_key(|it| (has_process(it), it.task.created_at, it.task.id));
             running.extend(chosen.map(|task| (slot, task)));
         }
     }
@@ -57,6 +59,11 @@ pub fn choose_volume_writer(tasks: &[TaskView]) -> Option<&Task> {
 /// Whether the task has a container, according to its agent's last report.
 pub fn has_container(task: &TaskView) -> bool {
     task.task.outcome.is_none() && (TaskState::Starting..=TaskState::Running).contains(&task.status.state)
+}
+
+/// Whether the task's container has started. A task is also in the starting state while its agent launches the container.
+pub fn has_process(task: &TaskView) -> bool {
+    has_container(task) && (task.status.state == TaskState::Running || task.status.pid.is_some())
 }
 
 /// Returns the error for a target without a running task, with the state of its newest task.
@@ -104,9 +111,10 @@ mod tests {
     fn view(text: &str) -> TaskView {
         let [slot, state, age] = text.split(' ').collect::<Vec<_>>()[..] else { panic!("{text}") };
         let age: u64 = age.parse().unwrap();
+        let pid = (state == "starting").then_some(7);
         let state = match state {
             "preparing" => TaskState::Preparing,
-            "starting" => TaskState::Starting,
+            "launching" | "starting" => TaskState::Starting,
             "running" => TaskState::Running,
             "failed" => TaskState::Failed,
             _ => panic!("{state}"),
@@ -133,7 +141,7 @@ mod tests {
             host_ports: Vec::new(),
             hostname: None,
         };
-        let status = TaskStatus::new(state, Timestamp::ZERO);
+        let status = TaskStatus { pid, ..TaskStatus::new(state, Timestamp::ZERO) };
         TaskView {
             task: Arc::new(task),
             status,
@@ -158,6 +166,8 @@ mod tests {
     fn the_only_running_task_is_chosen() {
         check(&["1 failed 1", "1 running 2", "1 preparing 3"], Ok(2));
         check(&["1 running 1", "1 starting 2"], Ok(2));
+        check(&["1 running 1", "1 launching 2"], Ok(1));
+        check(&["1 failed 1", "1 launching 2"], Ok(2));
         check(&[], Err("\"web\" is not running: it has no tasks"));
         check(&["1 failed 1", "1 preparing 2"], Err("\"web\" is not running: web.1 is preparing"));
     }
