@@ -55,7 +55,7 @@ pub use input::{
     DataLocation, DependencyWaits, GlobalSlot, GlobalSlots, NodeCondition, ObservedStatus, PrimaryState,
     ServiceInput, SpareCapacity, TaskInput, UnmetDependency,
 };
-pub(crate) use one_shot::{TaskRun, is_one_shot, is_rerun};
+pub(crate) use one_shot::{TaskRun, is_one_shot, is_rerun, may_run_to_completion};
 pub use plan::{ServicePlan, TaskAction};
 pub(crate) use readiness::{format_duration, not_ready_reason};
 pub use status_reason::StatusReason;

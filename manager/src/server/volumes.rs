@@ -1,11 +1,12 @@
 //! The `Volumes` gRPC service.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use swarm_manager_core::api::{
-    CreateVolume, FinishRestore, GetAnyVolume, GetVolume, ListUnregisteredVolumes, ListVolumes, MoveVolume,
-    PlanRestore, RecordBackup, RemoveCopy, RemoveVolume, SetBackups, SetFallbackFiles, SetVolumeHostPath,
-    UpdateVolume,
+    CreateVolume, FallbackPlan, FinishRestore, GetAnyVolume, GetVolume, ListUnregisteredVolumes, ListVolumes,
+    MoveVolume, PlanFallbackFiles, PlanRestore, RecordBackup, RemoveCopy, RemoveVolume, SetBackups,
+    SetFallbackFiles, SetVolumeHostPath, UpdateVolume,
 };
 use swarm_model::{BackupSchedule, VolumeScope, VolumeSpec};
 use swarm_proto::convert::WireField;
@@ -64,13 +65,21 @@ impl Volumes for Operations {
         Ok(Response::new(views::wire_volume(&volume)))
     }
 
-    async fn set_fallback_files(&self, request: Request<v1::SetFallbackFilesRequest>) -> Reply<v1::Volume> {
-        let (by, v1::SetFallbackFilesRequest { name, files }) = split_principal(request)?;
+    async fn set_fallback_files(
+        &self,
+        request: Request<v1::SetFallbackFilesRequest>,
+    ) -> Reply<v1::SetFallbackFilesResponse> {
+        let (by, v1::SetFallbackFilesRequest { name, files, dry_run }) = split_principal(request)?;
         let files = files.into_iter().map(|(path, v1::FallbackFile { content, uid, gid, mode })| {
             (path, swarm_model::FallbackFile { content: swarm_model::FileContent(content), uid, gid, mode })
         });
-        let volume = self.command(by, SetFallbackFiles { volume: name, files: files.collect() }).await?;
-        Ok(Response::new(views::wire_volume(&volume)))
+        let files: BTreeMap<_, _> = files.collect();
+        let FallbackPlan { outdated_services, had_files } =
+            self.query(&by, PlanFallbackFiles { volume: name.clone(), files: files.clone() }).await?;
+        if !dry_run {
+            self.command(by, SetFallbackFiles { volume: name, files }).await?;
+        }
+        Ok(Response::new(v1::SetFallbackFilesResponse { outdated_services, had_files }))
     }
 
     async fn set_backups(&self, request: Request<v1::SetBackupsRequest>) -> Reply<v1::Volume> {

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::PathBuf;
 
-use swarm_tests::e2e::{Cluster, Output, RouteClient, SmallDisk, eventually};
+use swarm_tests::e2e::{Cluster, Output, RouteClient, SmallDisk, eventually, poll_until};
 
 const BASE: &str = "image: 'busybox:1', init: true";
 const SERVE: &str = "echo started; mkdir /w; echo ok > /w/index.html; exec httpd -f -h /w";
@@ -180,15 +180,27 @@ fn read_only_project_files_follow_a_drain(app: &App) {
     app.write("app.conf", "edited\n");
     assert_eq!(app.cluster.running("conf_web")[0].id, home.id);
     let shows = |expected: &str| {
-        let read = "exec conf_web cat /app.conf /site/css/a.css";
-        app.cluster.wait_stdout(read, |text| text == format!("{expected}\nstyle\n"));
+        assert_eq!(app.run("exec web cat /app.conf /site/css/a.css").stdout, format!("{expected}\nstyle\n"));
+    };
+    let set_availability = |availability: &str| {
+        app.run(&format!("node update --availability {availability} {}", home.node));
+        let is_moved = |node: &str| (node == home.node) == (availability == "active");
+        poll_until(
+            "the task moves",
+            || app.cluster.running("conf_web"),
+            |tasks| matches!(&tasks[..], [task] if is_moved(&task.node)),
+        );
     };
     shows("edited");
-    app.run(&format!("node update --availability drain {}", home.node));
+    set_availability("drain");
     shows("deployed");
-    app.run("stack plan --project-files auto");
+    app.output("stack plan --project-files auto").assert_code(2);
     app.up(&file);
+    shows("edited");
+    app.run("stack plan --project-files auto");
     app.write("app.conf", "live\n");
-    app.run(&format!("node update --availability active {}", home.node));
+    set_availability("active");
     shows("live");
+    app.write("site/large", &"x".repeat(3 << 20));
+    app.up(&file).assert_stderr("site to the managers, so its services cannot run on another node");
 }

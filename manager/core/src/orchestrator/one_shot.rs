@@ -59,7 +59,7 @@ pub(crate) fn is_one_shot<'a>(service: &Service, runs: impl Iterator<Item = Task
     if [before, &service.spec].iter().any(|it| it.task.restart.condition == RestartCondition::Any) {
         return false;
     }
-    let has_listener = !before.ports.is_empty() || before.has_route_backends();
+    let has_listener = has_listener(before);
     let has_finished = |run: &TaskRun<'_>| {
         run.spontaneous_exit().is_some_and(|end| {
             end.state == TaskState::Complete
@@ -80,6 +80,15 @@ pub(crate) fn is_one_shot<'a>(service: &Service, runs: impl Iterator<Item = Task
         return !has_listener && before.mode.slot_count() == Some(0);
     }
     last.values().all(has_finished)
+}
+
+/// Whether a running task may be doing work that its replacement would repeat.
+pub(crate) fn may_run_to_completion(spec: &ServiceSpec) -> bool {
+    spec.mode.is_job() || spec.task.restart.condition == RestartCondition::None && !has_listener(spec)
+}
+
+fn has_listener(spec: &ServiceSpec) -> bool {
+    !spec.ports.is_empty() || spec.has_route_backends()
 }
 
 /// Whether the last update only runs an unchanged one-shot service again, as `up` and `start` do.

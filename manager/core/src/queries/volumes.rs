@@ -1,11 +1,12 @@
 //! The queries for volumes, and for moving, backing up and restoring their data.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use swarm_model::Volume;
+use swarm_model::{FallbackFile, Service, Volume};
 
 use super::{Query, QueryInput};
+use crate::orchestrator::may_run_to_completion;
 use crate::placement::{DrainData, MovePlanner, RestorePlan};
 use crate::views::{ApiError, VolumeView, lookup};
 
@@ -120,5 +121,49 @@ impl Query for PlanRestore {
             }
         };
         plan.map_err(ApiError::FailedPrecondition)
+    }
+}
+
+/// Compares the files of a deployment with the fallback files that a volume and its tasks have.
+#[derive(Debug, Clone)]
+pub struct PlanFallbackFiles {
+    pub volume: String,
+    pub files: BTreeMap<String, FallbackFile>,
+}
+
+#[derive(Debug, Clone, Default)]
+pub struct FallbackPlan {
+    /// The services that need new tasks to get the files. A task that may run to completion is not interrupted.
+    pub outdated_services: Vec<String>,
+    pub had_files: bool,
+}
+
+impl Query for PlanFallbackFiles {
+    type Response = FallbackPlan;
+
+    fn execute(self, input: &QueryInput<'_>) -> Result<FallbackPlan, ApiError> {
+        let store = input.store;
+        let volume = lookup::volume(store, &self.volume)?;
+        let Some(stored) = volume.current_fallback_files() else { return Ok(FallbackPlan::default()) };
+        let is_changed = stored.files != self.files;
+        let mut plan = FallbackPlan { had_files: true, ..FallbackPlan::default() };
+        if self.files.is_empty() {
+            // Without a copy, a new task could not start.
+            return Ok(plan);
+        }
+        // The version finds the tasks that an interrupted or partial deployment has left with an earlier copy.
+        let has_other_copy = |service: &Service| {
+            store.tasks_of_service(service.id).any(|task| {
+                let has_copy = task.is_live() && task.node.is_some() && task.node != volume.owner.node;
+                has_copy && (is_changed || task.version < stored.version)
+            })
+        };
+        for service in store.services_mounting(&volume.name) {
+            let spec = &service.spec;
+            if store.has_failed_over(spec) && !may_run_to_completion(spec) && has_other_copy(service) {
+                plan.outdated_services.push(spec.name.clone());
+            }
+        }
+        Ok(plan)
     }
 }

@@ -168,6 +168,8 @@ async fn apply(
         copy.run(client, &spec, wait.quiet).await?;
     }
     super::up_options::set_stop_timeout(client, &stack_args.up, &changes).await?;
+    let (deployed_paths, new_paths): (Vec<_>, _) = direct_paths.into_iter().partition(|it| it.is_deployed);
+    fallback::store_files(client, &deployed_paths).await;
     let reruns = match exited {
         ExitedServicePolicy::Rerun => {
             Reruns::plan(client, &mut request, current.as_ref(), &changes)
@@ -186,7 +188,7 @@ async fn apply(
             response.into_inner().stack.unwrap_or_default()
         }
     };
-    fallback::store_files(client, &direct_paths).await;
+    fallback::store_files(client, &new_paths).await;
     let rollout = Rollout { changes: &changes, supersedes_previous, until };
     let follow = progress::follow(client, stack, &spec.services, &rollout, started, wait);
     reruns.wait_with_rollout(client, follow, &spec.services, wait).await?;

@@ -30,7 +30,7 @@ use placement::ClusterSnapshot;
 pub struct HostPathActions {
     /// The missing directories to create, as Compose would.
     missing_dirs: BTreeSet<String>,
-    /// The services that mount a volume whose host path changes. Their tasks must be replaced.
+    /// The services that mount a volume whose host path or fallback files change. Their tasks must be replaced.
     pub remounted_services: Vec<String>,
     pub direct_paths: Vec<fallback::DirectPath>,
 }
@@ -80,6 +80,7 @@ pub async fn translate(
         notes.extend(planner.choice_note(path, &choice));
         if let (MountChoice::Direct, Some(node)) = (&choice, node) {
             let directory = volume_directory(node, source)?;
+            let is_deployed = existing.is_some_and(|it| it.directory == Some((&directory).into()));
             if let Some(volume) = existing
                 && planner.check_existing_volume(path, volume, &directory)?
             {
@@ -90,11 +91,21 @@ pub async fn translate(
                 LocalPathKind::HostBacked { is_file: directory.is_file },
             );
             directories.insert(path.dedicated_volume.clone(), directory);
-            actions.direct_paths.push(fallback::DirectPath::new(&draft, source, &path.dedicated_volume));
+            actions.direct_paths.push(fallback::DirectPath::new(
+                &draft,
+                source,
+                &path.dedicated_volume,
+                is_deployed,
+            ));
         } else if let (MountChoice::RemoteHostPath | MountChoice::MovedVolume, Some(kept)) =
             (&choice, existing)
         {
             host_paths.extend(local_files::host_path(kept).map(|local| (kept.name.clone(), local)));
+        }
+    }
+    if node.is_some_and(|node| cluster.uses_fallback_files(node)) {
+        for path in actions.direct_paths.iter().filter(|path| path.is_deployed) {
+            actions.remounted_services.extend(path.outdated_services(client, &draft).await?);
         }
     }
     for path in draft.project_paths.values().filter(|path| !host_paths.contains_key(&path.dedicated_volume)) {

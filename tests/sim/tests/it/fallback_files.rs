@@ -1,8 +1,9 @@
 //! Tests that a service which only reads a host path leaves its node with the path's fallback files, and returns.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use swarm_manager_core::api::{RemoveNode, RemoveStack, SetFallbackFiles, StackSpec};
+use swarm_manager_core::api::{PlanFallbackFiles, RemoveNode, RemoveStack, SetFallbackFiles, StackSpec};
 use swarm_model::{
     Availability, FallbackFile, FileContent, Mount, NodeId, OnNodeLoss, ServiceSpec, ShutdownNotice, Stack,
     VolumeHostPath, VolumeScope, VolumeSpec,
@@ -22,9 +23,20 @@ fn reader(name: &str) -> ServiceSpec {
     spec
 }
 
-fn store_files(world: &mut TestWorld, text: &'static str) {
+fn files(text: &'static str) -> BTreeMap<String, FallbackFile> {
     let file = FallbackFile { content: FileContent(text.into()), uid: 0, gid: 0, mode: 0o644 };
-    let files = [("app.conf".to_owned(), file)].into();
+    [("app.conf".to_owned(), file)].into()
+}
+
+fn outdated_services(world: &mut TestWorld, files: BTreeMap<String, FallbackFile>) -> Vec<String> {
+    world
+        .query(PlanFallbackFiles { volume: VOLUME.to_owned(), files })
+        .expect("the volume exists")
+        .outdated_services
+}
+
+fn store_files(world: &mut TestWorld, text: &'static str) {
+    let files = files(text);
     world.command(SetFallbackFiles { volume: VOLUME.to_owned(), files }).expect("the files are valid");
 }
 
@@ -177,7 +189,26 @@ fn a_task_that_may_run_to_completion_does_not_return() {
     world.set_availability(home, Availability::Drain);
     world.wait_running_elsewhere("web", 1, home);
     let tasks = world.running_ids("web");
+    assert!(outdated_services(&mut world, files("v2")).is_empty());
     world.set_availability(home, Availability::Active);
     world.run_for(Duration::from_secs(10));
     assert_eq!(world.running_ids("web"), tasks);
+}
+
+#[test]
+fn a_service_is_outdated_until_its_tasks_have_the_deployed_copy() {
+    let (mut world, home) = deployed(1, &[&reader("web")]);
+    assert!(outdated_services(&mut world, files("v2")).is_empty(), "the task mounts the host path");
+    world.set_availability(home, Availability::Drain);
+    world.wait_running_elsewhere("web", 1, home);
+    assert!(outdated_services(&mut world, files("v1")).is_empty());
+    assert!(outdated_services(&mut world, [].into()).is_empty(), "a new task could not start");
+    assert_eq!(outdated_services(&mut world, files("v2")), ["web"]);
+
+    store_files(&mut world, "v2");
+    assert_eq!(outdated_services(&mut world, files("v2")), ["web"], "the deployment was interrupted");
+    world.exit_first_task("web", 1);
+    world.run_for(Duration::from_secs(10));
+    assert_eq!(fallback_content(&mut world), Some(FileContent("v2".into())));
+    assert!(outdated_services(&mut world, files("v2")).is_empty());
 }

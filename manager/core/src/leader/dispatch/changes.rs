@@ -228,7 +228,7 @@ impl Dispatcher {
         }
     }
 
-    /// Resends the tasks that run with the fallback files of these volumes.
+    /// Resends the tasks that use the fallback files of these volumes, so that a task that starts later gets the new files.
     pub fn volumes_changed(&mut self, names: &[String], store: &Store) {
         for volume in
             names.iter().filter_map(|name| store.volume(name)).filter(|it| it.fallback_files.is_some())

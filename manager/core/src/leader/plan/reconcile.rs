@@ -228,7 +228,7 @@ fn slot_data_location(task: &Task, record: &ServiceRecord, store: &Store) -> Dat
         (VolumeLocation::Node(home), Some(node)) if home == node => DataLocation::Here,
         // A task that runs with fallback files finishes its work there, even if the files' node returns.
         (VolumeLocation::Node(_), Some(_))
-            if may_run_to_completion(spec) && store.fallback_home(spec).is_some() =>
+            if orchestrator::may_run_to_completion(spec) && store.fallback_home(spec).is_some() =>
         {
             DataLocation::None
         }
@@ -236,11 +236,6 @@ fn slot_data_location(task: &Task, record: &ServiceRecord, store: &Store) -> Dat
             DataLocation::Elsewhere
         }
     }
-}
-
-fn may_run_to_completion(spec: &swarm_model::ServiceSpec) -> bool {
-    let is_server = !spec.ports.is_empty() || spec.has_route_backends();
-    spec.mode.is_job() || spec.task.restart.condition == swarm_model::RestartCondition::None && !is_server
 }
 
 /// Removes and returns the actions that do not fit into one entry. A plan with an update status or a rollback is never

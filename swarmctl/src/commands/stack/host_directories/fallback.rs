@@ -12,6 +12,7 @@ use swarm_proto::v1;
 
 use super::super::local_files;
 use crate::client::Client;
+use crate::failure::Failure;
 use crate::older_managers;
 
 /// A directly mounted project path.
@@ -21,15 +22,17 @@ pub struct DirectPath {
     source: String,
     /// Whether a service can write to the path, to a path inside it, or to a directory around it.
     may_change: bool,
+    /// Whether the volume already has this host path, so that it can take the files before the deployment.
+    pub is_deployed: bool,
 }
 
 impl DirectPath {
-    pub fn new(stack: &Stack, source: &str, volume: &str) -> Self {
+    pub fn new(stack: &Stack, source: &str, volume: &str, is_deployed: bool) -> Self {
         let mut written = stack.project_paths.iter().filter(|(_, path)| path.is_written);
         let overlaps =
             |other: &str| Path::new(source).starts_with(other) || Path::new(other).starts_with(source);
         let may_change = written.any(|(other, _)| overlaps(other));
-        Self { volume: volume.to_owned(), source: source.to_owned(), may_change }
+        Self { volume: volume.to_owned(), source: source.to_owned(), may_change, is_deployed }
     }
 
     /// Reads the files that a deployment from a laptop would upload. Returns none for a path that is data.
@@ -59,22 +62,37 @@ impl DirectPath {
         Ok(read)
     }
 
-    /// Replaces the stored copy. After a failure, removes it, so that no service starts with outdated files.
+    async fn send(
+        &self,
+        client: &Client,
+        request: v1::SetFallbackFilesRequest,
+    ) -> Result<v1::SetFallbackFilesResponse, Failure> {
+        let request = v1::SetFallbackFilesRequest { name: self.volume.clone(), ..request };
+        let sent = client.retry(|| async { client.volumes().set_fallback_files(request.clone()).await });
+        Ok(sent.await?.into_inner())
+    }
+
+    /// Returns the stack's services that run on another node with a different copy of the path.
+    pub async fn outdated_services(&self, client: &Client, stack: &Stack) -> Result<Vec<String>, Failure> {
+        // `store_files` reports a path that cannot be read.
+        let files = self.read_files().unwrap_or_default();
+        let request = v1::SetFallbackFilesRequest { files, dry_run: true, ..Default::default() };
+        let outdated = self.send(client, request).await?.outdated_services;
+        let members = stack.services.iter().filter(|(_, member)| outdated.contains(&member.spec.name));
+        Ok(members.map(|(name, _)| name.clone()).collect())
+    }
+
+    /// Replaces the stored copy. Losing the copy is an error, unless the path has become writable.
     async fn store(&self, client: &Client) -> Result<(), String> {
-        let send = async |files: BTreeMap<String, v1::FallbackFile>| {
-            let request = v1::SetFallbackFilesRequest { name: self.volume.clone(), files };
-            let sent = client.retry(|| async { client.volumes().set_fallback_files(request.clone()).await });
-            sent.await.map(drop).map_err(|failure| failure.to_string())
-        };
-        let result = match self.read_files() {
-            Ok(files) => send(files).await,
-            Err(error) => Err(error.to_string()),
-        };
-        if result.is_err() {
-            // The first error is the one to report.
-            let _ = send(BTreeMap::new()).await;
+        let files = self.read_files().map_err(|error| error.to_string())?;
+        let is_unsuitable = files.is_empty() && !self.may_change;
+        let sent = self.send(client, v1::SetFallbackFilesRequest { files, ..Default::default() }).await;
+        if sent.map_err(|failure| failure.to_one_line())?.had_files && is_unsuitable {
+            return Err(
+                "the path is now empty, too large to upload, or contains more than regular files".to_owned()
+            );
         }
-        result
+        Ok(())
     }
 }
 
@@ -87,6 +105,8 @@ pub async fn store_files(client: &Client, paths: &[DirectPath]) {
     }
     for path in paths {
         if let Err(reason) = path.store(client).await {
+            // Removes the copy, so that no service starts with outdated files. The first error is the one to report.
+            let _ = path.send(client, v1::SetFallbackFilesRequest::default()).await;
             eprintln!(
                 "warning: cannot copy {} to the managers, so its services cannot run on another node: {reason}",
                 path.source

@@ -71,6 +71,11 @@ impl ClusterSnapshot {
         self.deployed_services.get(service).is_some_and(|spec| !spec.stopped && has_replicas(spec))
     }
 
+    /// Whether the services that only read the node's host paths run on other nodes now.
+    pub fn uses_fallback_files(&self, node: &v1::Node) -> bool {
+        self.has_fallback_files && is_inactive(node)
+    }
+
     pub fn hostname(&self, id: &str) -> &str {
         let engine = self.nodes.iter().find(|node| node.id == id).and_then(|node| node.engine.as_ref());
         engine.map_or("a removed node", |engine| &engine.hostname)
@@ -147,8 +152,6 @@ impl ClusterSnapshot {
             }
             next += 1;
         }
-        let is_inactive =
-            node.spec.as_ref().is_some_and(|it| it.availability() != v1::NodeAvailability::Active);
         let obstacle = |path: &ProjectPath| {
             let directory = volumes.get(&path.dedicated_volume).and_then(|it| it.directory.as_ref());
             let is_mounted = directory.is_some_and(|it| it.node_id == node.id);
@@ -158,7 +161,7 @@ impl ClusterSnapshot {
                 // A service that runs with the path's fallback files keeps the mount, and returns with the node.
                 let fails_over = is_mounted && self.has_fallback_files && member.spec.on_node_loss.is_none();
                 let inactive =
-                    (is_inactive && !fails_over).then(|| "this node is drained or paused".to_owned());
+                    (is_inactive(node) && !fails_over).then(|| "this node is drained or paused".to_owned());
                 inactive.or_else(|| exclusion.map(|(_, reason)| reason.clone())).or_else(preference)
             })
         };
@@ -224,6 +227,10 @@ fn must_share_node(one: &ServiceSpec, other: &ServiceSpec) -> bool {
         || one.primary_service() == Some(&other.name)
         || other.primary_service() == Some(&one.name)
         || group.is_some() && *group == other.task.placement.group
+}
+
+fn is_inactive(node: &v1::Node) -> bool {
+    node.spec.as_ref().is_some_and(|it| it.availability() != v1::NodeAvailability::Active)
 }
 
 fn satisfies_constraints(spec: &ServiceSpec, node: &v1::Node) -> bool {
