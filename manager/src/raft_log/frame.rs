@@ -176,11 +176,19 @@ pub fn decode(segment: u64, bytes: &[u8], offset: u64) -> DecodedFrame {
 pub fn was_durable(segment: u64, bytes: &[u8], offset: u64) -> bool {
     let start = usize::try_from(offset).unwrap_or(usize::MAX).saturating_add(1).min(bytes.len());
     let first = FRAME_MAGIC.to_le_bytes()[0];
-    let candidates = (start..bytes.len()).filter(|at| bytes[*at] == first || is_mark_offset(*at));
+    let candidates =
+        (start..last_nonzero(bytes).unwrap_or(0)).filter(|at| bytes[*at] == first || is_mark_offset(*at));
     candidates.into_iter().any(|at| match decode(segment, bytes, at as u64) {
         DecodedFrame::Frame(frame) => frame.durable_offset > offset,
         DecodedFrame::Unfinished | DecodedFrame::Corrupt => false,
     })
+}
+
+/// Finds the last non-zero byte. Whole blocks are compared first, because a segment ends in megabytes of zeros.
+pub fn last_nonzero(bytes: &[u8]) -> Option<usize> {
+    static ZEROS: [u8; 512] = [0; 512];
+    let block = bytes.chunks(ZEROS.len()).rposition(|block| *block != ZEROS[..block.len()])?;
+    bytes[..bytes.len().min((block + 1) * ZEROS.len())].iter().rposition(|byte| *byte != 0)
 }
 
 /// Returns the position of the non-zero marker byte that ends the frame header at `offset`.

@@ -113,7 +113,7 @@ impl<D: LogDisk> SegmentLog<D> {
         let name = segment_name(current.number);
         let bytes = current.file.read_all().map_err(|source| io_error(&self.disk, "read", &name, source))?;
         let tail = bytes.get(usize::try_from(current.end).unwrap_or(usize::MAX)..).unwrap_or_default();
-        let Some(dirty) = last_nonzero(tail) else { return Ok(()) };
+        let Some(dirty) = frame::last_nonzero(tail) else { return Ok(()) };
         let mark = frame::header_mark_offset(current.end);
         let mut wipe = || {
             if mark < bytes.len() as u64 {
@@ -402,11 +402,4 @@ fn segment_name(number: u64) -> String {
 
 fn io_error<D: LogDisk>(disk: &D, action: &'static str, name: &str, source: std::io::Error) -> LogError {
     LogError::Io { action, path: disk.path(name), source }
-}
-
-/// Finds the last non-zero byte. Whole blocks are compared first, because a segment ends in megabytes of zeros.
-fn last_nonzero(bytes: &[u8]) -> Option<usize> {
-    static ZEROS: [u8; 512] = [0; 512];
-    let block = bytes.chunks(ZEROS.len()).rposition(|block| *block != ZEROS[..block.len()])?;
-    bytes[..bytes.len().min((block + 1) * ZEROS.len())].iter().rposition(|byte| *byte != 0)
 }
