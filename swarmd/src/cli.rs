@@ -66,6 +66,9 @@ pub struct NodeArgs {
     /// Registry to use without TLS; localhost never needs TLS
     #[arg(long = "insecure-registry", value_name = "HOST[:PORT]")]
     pub insecure_registries: Vec<String>,
+    /// Number of network namespaces to keep ready for new tasks; test clusters lower it to start faster
+    #[arg(long, hide = true, env = "SWARM_TEST_SPARE_NAMESPACES", value_name = "COUNT")]
+    pub spare_namespaces: Option<u8>,
     /// Remove all containers when the daemon stops
     #[arg(long, hide = true)]
     pub ephemeral: bool,

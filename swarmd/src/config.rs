@@ -9,6 +9,7 @@ use anyhow::{Context, anyhow, bail};
 use serde::Deserialize;
 use swarm_agent::log_history::HistoryLimits;
 use swarm_model::{GenericSupply, HostPort, Protocol, units};
+use swarm_network::NodeNetworkConfig;
 
 use crate::cli::NodeArgs;
 
@@ -62,6 +63,7 @@ pub struct Config {
     /// The directories of CDI specifications. Later directories take precedence.
     pub cdi_spec_dirs: Vec<PathBuf>,
     pub log_history: HistoryLimits,
+    pub spare_namespaces: usize,
     pub ephemeral: bool,
 }
 
@@ -116,6 +118,9 @@ impl Config {
                 file.log_history_max_age.as_deref(),
                 file.log_history_max_size.as_deref(),
             )?,
+            spare_namespaces: args
+                .spare_namespaces
+                .map_or(NodeNetworkConfig::DEFAULT_SPARE_NAMESPACES, usize::from),
             ephemeral: args.ephemeral,
         })
     }

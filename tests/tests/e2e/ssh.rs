@@ -90,7 +90,7 @@ fn an_interrupted_create_is_completed_by_running_it_again() {
 
 #[test]
 fn an_upgrade_keeps_tasks_and_stops_at_the_first_unhealthy_node() {
-    let servers = Servers::start(3).with_fast_checksums().with_boot_ids();
+    let servers = Servers::start(3).with_launcher().with_boot_ids();
     let laptop = &servers.laptop;
     laptop.ok(&["cluster", "create", ACCEPT_HOST_KEYS, &servers.package(1), "s1", "s2", "s3"]);
     let logins = || ["s1", "s2", "s3"].map(|server| servers.logins(server));
@@ -169,7 +169,7 @@ fn packages_contain_everything_and_the_tarball_runs_an_application() {
     ));
     assert_eq!(servers.shell("cd out; sha256sum --check SHA256SUMS").matches(": OK").count(), 3);
     servers.shell(
-        "dpkg-deb --extract out/*.deb deb; mkdir rpm; cat out/*.rpm | rpm2archive - | tar -xzf - -C rpm",
+        "dpkg-deb --extract out/*.deb deb; mkdir rpm; cat out/*.rpm | rpm2archive --nocompression - | tar -xf - -C rpm",
     );
     let tarball = servers.shell("realpath out/*.tar.gz");
     servers.laptop.ok(&["cluster", "create", ACCEPT_HOST_KEYS, "--package", tarball.trim(), "s1"]);

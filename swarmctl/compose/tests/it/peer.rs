@@ -210,8 +210,12 @@ fn format_name(form: OutputFormat) -> &'static str {
 fn run_compose(program: &Path, file: &Path, variables: &Variables, form: OutputFormat) -> ComposeResult {
     let mut command = Command::new(program);
     command.arg("-f").arg(file).args(["config", "--format", format_name(form)]);
-    // Compose exits at once, so its garbage collector only costs time.
-    command.env_clear().env("GOGC", "off").envs(variables).current_dir(file.parent().unwrap());
+    // Compose exits at once, so its garbage collector and more threads only cost time.
+    command
+        .env_clear()
+        .envs([("GOGC", "off"), ("GOMAXPROCS", "1")])
+        .envs(variables)
+        .current_dir(file.parent().unwrap());
     let output = run_bounded(&mut command).unwrap_or_else(|error| panic!("{}: {error}", program.display()));
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     assert!(output.status.code().is_some(), "Compose was killed: {}", output.status);

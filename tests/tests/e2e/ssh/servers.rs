@@ -15,6 +15,8 @@ pub struct Servers {
     sshd: Vec<KillOnDrop>,
     /// Holds the packages and installations. On a disk, their gigabytes of synced writes would stall other tests.
     _memory: SmallDisk,
+    /// The program that [`Self::package`] installs as swarmd.
+    packaged_daemon: PathBuf,
     pub cluster: Cluster,
     pub laptop: Laptop,
 }
@@ -27,8 +29,13 @@ impl Servers {
         let directory = cluster.directory().join("ssh");
         fs::create_dir(&directory).unwrap();
         let _memory = SmallDisk::in_memory(&directory).unwrap();
-        let mut servers =
-            Self { laptop: Laptop::new(&cluster, "laptop"), _memory, cluster, sshd: Vec::new() };
+        let mut servers = Self {
+            laptop: Laptop::new(&cluster, "laptop"),
+            _memory,
+            packaged_daemon: binary("swarmd"),
+            cluster,
+            sshd: Vec::new(),
+        };
         servers.shell("ssh-keygen -q -t ed25519 -N '' -f key");
         let root = servers.path("").display().to_string();
         // swarmctl must verify host keys in spite of this configuration.
@@ -54,6 +61,18 @@ impl Servers {
                 &self.local_path(number, "sbin/sha256sum"),
                 "#!/bin/sh\nexec openssl dgst -sha256 -r\n",
             );
+        }
+        self
+    }
+
+    /// Packages a small program that runs this build's swarmd and forwards signals to it, for a test with many uploads.
+    /// A script would not do, because an installation checks the executable of the service's process.
+    pub fn with_launcher(mut self) -> Self {
+        self.packaged_daemon = self.shell("command -v timeout").trim().into();
+        let launch = format!("exec swarmd --foreground 0 '{}'", binary("swarmd").display());
+        for number in 1..=self.cluster.network().node_count() {
+            let start = self.local_path(number, "start");
+            fs::write(&start, fs::read_to_string(&start).unwrap().replace("exec swarmd", &launch)).unwrap();
         }
         self
     }
@@ -114,13 +133,14 @@ impl Servers {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// Packs this build's programs. The version is appended to swarmd, so each version has another checksum.
+    /// Packs swarmd, and a script that runs this build's swarmctl. The version is appended to swarmd, so each version
+    /// has another checksum.
     pub fn package(&self, version: u32) -> String {
+        let client = format!("#!/bin/sh\nexec '{}' \"$@\"\n", binary("swarmctl").display());
+        write_executable(&self.path("swarm/bin/swarmctl"), &client);
         self.shell(&format!(
-            "mkdir -p swarm/bin; strip -o swarm/bin/swarmd '{}'; strip -o swarm/bin/swarmctl '{}'
-             echo {version} >>swarm/bin/swarmd; tar -cf {version}.tar swarm",
-            binary("swarmd").display(),
-            binary("swarmctl").display()
+            "strip -o swarm/bin/swarmd '{}'; echo {version} >>swarm/bin/swarmd; tar -cf {version}.tar swarm",
+            self.packaged_daemon.display()
         ));
         format!("--package={}", self.path(&format!("{version}.tar")).display())
     }
