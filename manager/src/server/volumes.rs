@@ -74,12 +74,12 @@ impl Volumes for Operations {
             (path, swarm_model::FallbackFile { content: swarm_model::FileContent(content), uid, gid, mode })
         });
         let files: BTreeMap<_, _> = files.collect();
-        let FallbackPlan { outdated_services, had_files } =
+        let FallbackPlan { is_outdated, had_files } =
             self.query(&by, PlanFallbackFiles { volume: name.clone(), files: files.clone() }).await?;
         if !dry_run {
             self.command(by, SetFallbackFiles { volume: name, files }).await?;
         }
-        Ok(Response::new(v1::SetFallbackFilesResponse { outdated_services, had_files }))
+        Ok(Response::new(v1::SetFallbackFilesResponse { is_outdated, had_files }))
     }
 
     async fn set_backups(&self, request: Request<v1::SetBackupsRequest>) -> Reply<v1::Volume> {

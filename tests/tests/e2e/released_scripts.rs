@@ -195,12 +195,19 @@ fn read_only_project_files_follow_a_drain(app: &App) {
     set_availability("drain");
     shows("deployed");
     app.output("stack plan --project-files auto").assert_code(2);
-    app.up(&file);
+    assert!(!app.up(&file).stderr.contains("no longer mounts"));
     shows("edited");
     app.run("stack plan --project-files auto");
+    app.run("stack rollback conf");
+    shows("deployed");
+
+    app.write("app.conf", "deployed\n");
+    app.run("stack plan --project-files auto");
+    app.up(&file);
+    app.write("site/large", &"x".repeat(3 << 20));
+    app.output("up --project-files auto").assert_exit(1, "site while this node is drained");
     app.write("app.conf", "live\n");
     set_availability("active");
     shows("live");
-    app.write("site/large", &"x".repeat(3 << 20));
     app.up(&file).assert_stderr("site to the managers, so its services cannot run on another node");
 }

@@ -3,10 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use swarm_model::{FallbackFile, Service, Volume};
+use swarm_model::{FallbackFile, Volume};
 
 use super::{Query, QueryInput};
-use crate::orchestrator::may_run_to_completion;
 use crate::placement::{DrainData, MovePlanner, RestorePlan};
 use crate::views::{ApiError, VolumeView, lookup};
 
@@ -124,7 +123,7 @@ impl Query for PlanRestore {
     }
 }
 
-/// Compares the files of a deployment with the fallback files that a volume and its tasks have.
+/// Compares the files of a deployment with the fallback files that a volume has.
 #[derive(Debug, Clone)]
 pub struct PlanFallbackFiles {
     pub volume: String,
@@ -133,8 +132,8 @@ pub struct PlanFallbackFiles {
 
 #[derive(Debug, Clone, Default)]
 pub struct FallbackPlan {
-    /// The services that need new tasks to get the files. A task that may run to completion is not interrupted.
-    pub outdated_services: Vec<String>,
+    /// Whether a service has failed over with different files. It may be stopped or asleep.
+    pub is_outdated: bool,
     pub had_files: bool,
 }
 
@@ -145,25 +144,7 @@ impl Query for PlanFallbackFiles {
         let store = input.store;
         let volume = lookup::volume(store, &self.volume)?;
         let Some(stored) = volume.current_fallback_files() else { return Ok(FallbackPlan::default()) };
-        let is_changed = stored.files != self.files;
-        let mut plan = FallbackPlan { had_files: true, ..FallbackPlan::default() };
-        if self.files.is_empty() {
-            // Without a copy, a new task could not start.
-            return Ok(plan);
-        }
-        // The version finds the tasks that an interrupted or partial deployment has left with an earlier copy.
-        let has_other_copy = |service: &Service| {
-            store.tasks_of_service(service.id).any(|task| {
-                let has_copy = task.is_live() && task.node.is_some() && task.node != volume.owner.node;
-                has_copy && (is_changed || task.version < stored.version)
-            })
-        };
-        for service in store.services_mounting(&volume.name) {
-            let spec = &service.spec;
-            if store.has_failed_over(spec) && !may_run_to_completion(spec) && has_other_copy(service) {
-                plan.outdated_services.push(spec.name.clone());
-            }
-        }
-        Ok(plan)
+        let is_in_use = store.services_mounting(&volume.name).any(|it| store.has_failed_over(&it.spec));
+        Ok(FallbackPlan { is_outdated: is_in_use && stored.files != self.files, had_files: true })
     }
 }

@@ -30,7 +30,7 @@ use placement::ClusterSnapshot;
 pub struct HostPathActions {
     /// The missing directories to create, as Compose would.
     missing_dirs: BTreeSet<String>,
-    /// The services that mount a volume whose host path or fallback files change. Their tasks must be replaced.
+    /// The services that mount a volume whose host path changes. Their tasks must be replaced.
     pub remounted_services: Vec<String>,
     pub direct_paths: Vec<fallback::DirectPath>,
 }
@@ -76,11 +76,16 @@ pub async fn translate(
     let obstacles = node.map(|node| cluster.mount_blockers(&draft, volumes, node)).unwrap_or_default();
     for (source, path) in &draft.project_paths {
         let existing = volumes.get(&path.dedicated_volume);
-        let choice = choice::choose(&planner.collect_path_facts(source, path, obstacles.get(source)));
+        let is_deployed = existing
+            .and_then(|it| it.directory.as_ref())
+            .zip(node)
+            .is_some_and(|(it, node)| it.node_id == node.id);
+        let direct_path = fallback::DirectPath::new(&draft, source, &path.dedicated_volume, is_deployed);
+        let facts = planner.collect_path_facts(source, path, obstacles.get(source));
+        let choice = planner.choose(client, facts, &direct_path).await?;
         notes.extend(planner.choice_note(path, &choice));
         if let (MountChoice::Direct, Some(node)) = (&choice, node) {
             let directory = volume_directory(node, source)?;
-            let is_deployed = existing.is_some_and(|it| it.directory == Some((&directory).into()));
             if let Some(volume) = existing
                 && planner.check_existing_volume(path, volume, &directory)?
             {
@@ -91,21 +96,11 @@ pub async fn translate(
                 LocalPathKind::HostBacked { is_file: directory.is_file },
             );
             directories.insert(path.dedicated_volume.clone(), directory);
-            actions.direct_paths.push(fallback::DirectPath::new(
-                &draft,
-                source,
-                &path.dedicated_volume,
-                is_deployed,
-            ));
+            actions.direct_paths.push(direct_path);
         } else if let (MountChoice::RemoteHostPath | MountChoice::MovedVolume, Some(kept)) =
             (&choice, existing)
         {
             host_paths.extend(local_files::host_path(kept).map(|local| (kept.name.clone(), local)));
-        }
-    }
-    if node.is_some_and(|node| cluster.uses_fallback_files(node)) {
-        for path in actions.direct_paths.iter().filter(|path| path.is_deployed) {
-            actions.remounted_services.extend(path.outdated_services(client, &draft).await?);
         }
     }
     for path in draft.project_paths.values().filter(|path| !host_paths.contains_key(&path.dedicated_volume)) {
@@ -179,6 +174,25 @@ struct HostPathPlanner<'a> {
 }
 
 impl HostPathPlanner<'_> {
+    /// Uploads a path that has changed since its services failed over. Unlike fallback files, an upload is part of the
+    /// spec, so the change is planned, rolled out and rolled back.
+    async fn choose(
+        &self,
+        client: &Client,
+        facts: PathFacts,
+        path: &fallback::DirectPath,
+    ) -> Result<MountChoice> {
+        let choice = choice::choose(&facts);
+        let may_have_failed_over = self.node.is_some_and(|node| self.cluster.uses_fallback_files(node));
+        if choice != MountChoice::Direct || !may_have_failed_over || !path.is_outdated(client).await? {
+            return Ok(choice);
+        }
+        if facts.can_lose_data {
+            return Err(path.undeliverable());
+        }
+        Ok(MountChoice::Blocked("the path has changed while this node is drained or paused".to_owned()))
+    }
+
     fn collect_path_facts(&self, source: &str, path: &ProjectPath, obstacle: Option<&String>) -> PathFacts {
         let outer = path.volume.as_ref().and_then(|name| self.volumes.get(name));
         let storage = match self.volumes.get(&path.dedicated_volume) {

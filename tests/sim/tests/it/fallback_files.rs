@@ -28,11 +28,11 @@ fn files(text: &'static str) -> BTreeMap<String, FallbackFile> {
     [("app.conf".to_owned(), file)].into()
 }
 
-fn outdated_services(world: &mut TestWorld, files: BTreeMap<String, FallbackFile>) -> Vec<String> {
+fn is_outdated(world: &mut TestWorld, files: BTreeMap<String, FallbackFile>) -> bool {
     world
         .query(PlanFallbackFiles { volume: VOLUME.to_owned(), files })
         .expect("the volume exists")
-        .outdated_services
+        .is_outdated
 }
 
 fn store_files(world: &mut TestWorld, text: &'static str) {
@@ -189,26 +189,19 @@ fn a_task_that_may_run_to_completion_does_not_return() {
     world.set_availability(home, Availability::Drain);
     world.wait_running_elsewhere("web", 1, home);
     let tasks = world.running_ids("web");
-    assert!(outdated_services(&mut world, files("v2")).is_empty());
     world.set_availability(home, Availability::Active);
     world.run_for(Duration::from_secs(10));
     assert_eq!(world.running_ids("web"), tasks);
 }
 
 #[test]
-fn a_service_is_outdated_until_its_tasks_have_the_deployed_copy() {
-    let (mut world, home) = deployed(1, &[&reader("web")]);
-    assert!(outdated_services(&mut world, files("v2")).is_empty(), "the task mounts the host path");
-    world.set_availability(home, Availability::Drain);
-    world.wait_running_elsewhere("web", 1, home);
-    assert!(outdated_services(&mut world, files("v1")).is_empty());
-    assert!(outdated_services(&mut world, [].into()).is_empty(), "a new task could not start");
-    assert_eq!(outdated_services(&mut world, files("v2")), ["web"]);
-
-    store_files(&mut world, "v2");
-    assert_eq!(outdated_services(&mut world, files("v2")), ["web"], "the deployment was interrupted");
-    world.exit_first_task("web", 1);
-    world.run_for(Duration::from_secs(10));
-    assert_eq!(fallback_content(&mut world), Some(FileContent("v2".into())));
-    assert!(outdated_services(&mut world, files("v2")).is_empty());
+fn only_a_different_copy_that_a_service_depends_on_is_outdated() {
+    let waiting = ServiceSpec { on_node_loss: Some(OnNodeLoss::Wait), ..reader("web") };
+    for (spec, fails_over) in [(reader("web"), true), (waiting, false)] {
+        let (mut world, home) = deployed(1, &[&spec]);
+        assert!(!is_outdated(&mut world, files("v2")), "the task mounts the host path");
+        world.set_availability(home, Availability::Drain);
+        let outdated = [files("v1"), files("v2"), [].into()].map(|files| is_outdated(&mut world, files));
+        assert_eq!(outdated, [false, fails_over, fails_over]);
+    }
 }

@@ -22,7 +22,7 @@ pub struct DirectPath {
     source: String,
     /// Whether a service can write to the path, to a path inside it, or to a directory around it.
     may_change: bool,
-    /// Whether the volume already has this host path, so that it can take the files before the deployment.
+    /// Whether the volume already has a host path on this node, so that it can take the files before the deployment.
     pub is_deployed: bool,
 }
 
@@ -72,14 +72,22 @@ impl DirectPath {
         Ok(sent.await?.into_inner())
     }
 
-    /// Returns the stack's services that run on another node with a different copy of the path.
-    pub async fn outdated_services(&self, client: &Client, stack: &Stack) -> Result<Vec<String>, Failure> {
-        // `store_files` reports a path that cannot be read.
+    /// Whether a service has failed over with a different copy of the path.
+    pub async fn is_outdated(&self, client: &Client) -> Result<bool, Failure> {
+        if !self.is_deployed || self.may_change {
+            return Ok(false);
+        }
+        // A path that cannot be read differs from every copy.
         let files = self.read_files().unwrap_or_default();
         let request = v1::SetFallbackFilesRequest { files, dry_run: true, ..Default::default() };
-        let outdated = self.send(client, request).await?.outdated_services;
-        let members = stack.services.iter().filter(|(_, member)| outdated.contains(&member.spec.name));
-        Ok(members.map(|(name, _)| name.clone()).collect())
+        Ok(self.send(client, request).await?.is_outdated)
+    }
+
+    /// The error for an outdated path that cannot be uploaded instead. Its services would lose their only copy.
+    pub fn undeliverable(&self) -> Failure {
+        Failure::failed(format!("cannot deploy {} while this node is drained or paused", self.source))
+            .cause(format!("its services use a copy on other nodes, but {}", unsuitable_path_reason()))
+            .hint("undo the change to the path, or activate the node: swarmctl node update --availability active NODE")
     }
 
     /// Replaces the stored copy. Losing the copy is an error, unless the path has become writable.
@@ -88,12 +96,15 @@ impl DirectPath {
         let is_unsuitable = files.is_empty() && !self.may_change;
         let sent = self.send(client, v1::SetFallbackFilesRequest { files, ..Default::default() }).await;
         if sent.map_err(|failure| failure.to_one_line())?.had_files && is_unsuitable {
-            return Err(
-                "the path is now empty, too large to upload, or contains more than regular files".to_owned()
-            );
+            return Err(unsuitable_path_reason());
         }
         Ok(())
     }
+}
+
+fn unsuitable_path_reason() -> String {
+    let (count, mebibytes) = (FallbackFiles::MAX_FILES, FallbackFiles::MAX_BYTES >> 20);
+    format!("the path is empty, has a special or large file, or exceeds {count} files or {mebibytes} MiB")
 }
 
 /// Call this when the volumes exist. A failure is only a warning, because the services run without the copies.
