@@ -194,18 +194,24 @@ fn read_only_project_files_follow_a_drain(app: &App) {
     shows("edited");
     set_availability("drain");
     shows("deployed");
+    let rejects_large_file = || {
+        app.write("site/large", &"x".repeat(3 << 20));
+        app.output("up --project-files auto").assert_exit(1, "site while this node is drained");
+    };
+    app.write("site/large", "small");
     app.output("stack plan --project-files auto").assert_code(2);
     assert!(!app.up(&file).stderr.contains("no longer mounts"));
     shows("edited");
     app.run("stack plan --project-files auto");
+    rejects_large_file();
+    fs::remove_file(app.directory.join("site/large")).unwrap();
     app.run("stack rollback conf");
     shows("deployed");
 
     app.write("app.conf", "deployed\n");
     app.run("stack plan --project-files auto");
     app.up(&file);
-    app.write("site/large", &"x".repeat(3 << 20));
-    app.output("up --project-files auto").assert_exit(1, "site while this node is drained");
+    rejects_large_file();
     app.write("app.conf", "live\n");
     set_availability("active");
     shows("live");

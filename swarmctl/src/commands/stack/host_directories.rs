@@ -82,7 +82,7 @@ pub async fn translate(
             .is_some_and(|(it, node)| it.node_id == node.id);
         let direct_path = fallback::DirectPath::new(&draft, source, &path.dedicated_volume, is_deployed);
         let facts = planner.collect_path_facts(source, path, obstacles.get(source));
-        let choice = planner.choose(client, facts, &direct_path).await?;
+        let choice = planner.choose(client, facts, path, &direct_path).await?;
         notes.extend(planner.choice_note(path, &choice));
         if let (MountChoice::Direct, Some(node)) = (&choice, node) {
             let directory = volume_directory(node, source)?;
@@ -180,11 +180,20 @@ impl HostPathPlanner<'_> {
         &self,
         client: &Client,
         facts: PathFacts,
+        project_path: &ProjectPath,
         path: &fallback::DirectPath,
     ) -> Result<MountChoice> {
         let choice = choice::choose(&facts);
         let may_have_failed_over = self.node.is_some_and(|node| self.cluster.uses_fallback_files(node));
-        if choice != MountChoice::Direct || !may_have_failed_over || !path.is_outdated(client).await? {
+        if !may_have_failed_over {
+            return Ok(choice);
+        }
+        // An uploaded path that has become a volume again would get its earlier fallback files.
+        let needs_volume = project_path.volume.is_some() && !project_path.is_written;
+        if choice == MountChoice::KeepUpload && needs_volume && path.is_deployed {
+            return Err(path.undeliverable());
+        }
+        if choice != MountChoice::Direct || !path.is_outdated(client).await? {
             return Ok(choice);
         }
         if facts.can_lose_data {

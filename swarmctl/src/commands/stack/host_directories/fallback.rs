@@ -87,7 +87,7 @@ impl DirectPath {
     pub fn undeliverable(&self) -> Failure {
         Failure::failed(format!("cannot deploy {} while this node is drained or paused", self.source))
             .cause(format!("its services use a copy on other nodes, but {}", unsuitable_path_reason()))
-            .hint("undo the change to the path, or activate the node: swarmctl node update --availability active NODE")
+            .hint("undo the change to the path, or make the node active and run: swarmctl up --project-files direct")
     }
 
     /// Replaces the stored copy. Losing the copy is an error, unless the path has become writable.
