@@ -129,8 +129,8 @@ pub(super) fn unmount_warnings<'a>(
     for spec in before {
         for mount in &spec.task.container.mounts {
             let Some(volume @ Volume { name, .. }) = volume_with_data(store, mount) else { continue };
-            // A project path with fallback files holds nothing that a service wrote.
-            if volume.current_fallback_files().is_none() && seen.insert(name) && !is_mounted(name) {
+            let is_project_content = mount.read_only && volume.current_fallback_files().is_some();
+            if !is_project_content && seen.insert(name) && !is_mounted(name) {
                 warnings.push(format!(
                     "service {} no longer mounts volume {name} at {}, and no other service mounts it. The data stays \
                      in the volume; to read it: swarmctl volume export {name}",
