@@ -196,7 +196,10 @@ fn read_only_project_files_follow_a_drain(app: &App) {
     shows("deployed");
     let rejects_large_file = || {
         app.write("site/large", &"x".repeat(3 << 20));
-        app.output("up --project-files auto").assert_exit(1, "site while this node is drained");
+        for mode in ["auto", "direct"] {
+            app.output(&format!("up --project-files {mode}"))
+                .assert_exit(1, "site while this node is drained");
+        }
     };
     app.write("site/large", "small");
     app.output("stack plan --project-files auto").assert_code(2);

@@ -188,9 +188,9 @@ impl HostPathPlanner<'_> {
         if !may_have_failed_over {
             return Ok(choice);
         }
-        // An uploaded path that has become a volume again would get its earlier fallback files.
+        // An uploaded path that has become a volume again would get its earlier fallback files, or none.
         let needs_volume = project_path.volume.is_some() && !project_path.is_written;
-        if choice == MountChoice::KeepUpload && needs_volume && path.is_deployed {
+        if facts.is_uploaded && needs_volume && path.is_deployed {
             return Err(path.undeliverable());
         }
         if choice != MountChoice::Direct || !path.is_outdated(client).await? {
