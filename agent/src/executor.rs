@@ -104,6 +104,11 @@ pub trait Executor: Send + Sync + 'static {
     /// Returns the mount sources of all running containers. This call blocks on file reads.
     fn mounted_sources(&self) -> io::Result<BTreeSet<PathBuf>>;
 
+    /// Fails if containers used the host path on a disk that is not mounted now. Blocks on that path.
+    fn check_disk_mounted(&self, _path: &std::path::Path) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Opens the build context that was last uploaded under this ID. This call blocks on file reads.
     fn open_build_context(&self, id: &[u8]) -> io::Result<CachedContext>;
 

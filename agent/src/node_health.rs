@@ -3,6 +3,7 @@
 //! A check that hangs stops the reports, and the leader then shows the node's health as unknown. Faults that move traffic away
 //! from the node are reported even then, because a disk that hangs can block the other checks.
 
+pub(crate) mod data;
 pub mod mount_probe;
 mod mounts;
 mod packet_loss;
@@ -77,6 +78,7 @@ async fn run_checks(
     let (mut tunnel, mut ports, mut mounts) =
         (tunnel::TunnelCheck::new(), ports::PortCheck::default(), mounts::MountCheck::default());
     let mut raft = raft::RaftCheck::default();
+    let mut data = data::DataCheck::default();
     loop {
         ticks.tick().await;
         let Some(host) = executor.check_host() else { return };
@@ -91,7 +93,9 @@ async fn run_checks(
             mounts.run(&tasks),
             ports.run(&tasks)
         );
-        results.send_replace(<[Vec<NodeFault>; 5]>::from(found).concat());
+        results.send_replace(
+            [<[Vec<NodeFault>; 5]>::from(found).concat(), data.run(&tasks, &*executor)].concat(),
+        );
     }
 }
 

@@ -9,6 +9,7 @@ mod backup_groups;
 mod build;
 mod files;
 mod host_paths;
+mod import;
 mod port_forward;
 mod relay;
 mod stats;
@@ -130,17 +131,18 @@ impl StreamContext {
             return backup::back_up(self, call.task, request, call.source, halves).await;
         }
         let Some(task) = call.task else {
+            let (executor, rules) = (Arc::clone(&self.executor), call.rules.unwrap_or_default());
+            let data = import::DataAccess { executor, source: call.source, rules };
             return match begin.what {
-                Some(What::ExportVolume(request)) => volume::export(self, request, call.source, halves).await,
-                Some(What::ImportVolume(request)) => volume::import(self, request, call.source, halves).await,
-                Some(What::RestoreVolume(request)) => {
-                    backup::restore(self, request, call.source, halves).await
-                }
+                Some(What::ExportVolume(request)) => volume::export(self, request, data.source, halves).await,
+                Some(What::ImportVolume(request)) => import::import(self, request, data, halves).await,
+                Some(What::ListTrash(request)) => import::list_trash(request, data, halves).await,
+                Some(What::RestoreVolume(request)) => backup::restore(self, request, data, halves).await,
                 Some(What::ComparePaths(request)) => host_paths::compare_paths(request, halves).await,
                 Some(What::CopyVolumeToHost(request)) => {
-                    host_paths::copy_volume(self, request, call.source, halves).await
+                    host_paths::copy_volume(self, request, data, halves).await
                 }
-                Some(What::ListBackups(request)) => backup::list_backups(self, request, halves).await,
+                Some(What::ListBackups(request)) => backup::list_backups(self, request, data, halves).await,
                 Some(What::ExamineNetworks(request)) => self.examine_networks(request, halves).await,
                 Some(What::PruneNode(request)) => self.prune(request, halves).await,
                 Some(What::FetchLayers(request)) => build::fetch_layers(self, request, halves).await,
@@ -203,6 +205,7 @@ impl StreamContext {
                 | What::ImportVolume(_)
                 | What::BackUpVolume(_)
                 | What::ListBackups(_)
+                | What::ListTrash(_)
                 | What::RestoreVolume(_)
                 | What::Build(_)
                 | What::FetchLayers(_)

@@ -1,29 +1,30 @@
-//! The volumes of this node: directories with operators' data. This module measures volumes, and deletes those that the
-//! managers have removed. Containers may write to a volume meanwhile, so symbolic links are never followed.
+//! The volumes of this node: directories with operators' data. This module measures them.
+//! Containers may write to a volume meanwhile, so symbolic links are never followed.
 
 pub(crate) mod archive;
+mod directory;
 mod disk_identity;
 pub(crate) mod host_path;
 mod locks;
+pub(crate) mod replace;
 pub(crate) mod snapshot;
 mod sparse;
+pub(crate) mod trash;
 mod xattrs;
 
 pub use disk_identity::VolumeStore;
 pub use locks::{LockPurpose, VolumeLocks};
 
 use std::collections::BTreeMap;
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use swarm_errors::chain;
 use swarm_image::DiskSpace;
 use swarm_model::{AgentMessage, VolumeSize, check_volume_dir_name};
-use swarm_remove::remove_tree;
-use swarm_volume::{delete_copies, incoming_dir_name, remove_stale_copies};
 
 /// The maximum number of files and directories counted per volume, which takes a few seconds of disk time.
 pub(crate) const MAX_COUNTED_FILES: u64 = 1_000_000;
@@ -118,49 +119,9 @@ fn volume_names(volumes: &Path) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// Returns the name prefix of a volume's directories in the trash. No valid volume name has this prefix.
-fn trash_prefix(name: &str) -> String {
-    format!(".deleted-{name}.")
-}
-
-/// Renames a volume for later deletion. Afterwards the name is free for a new volume.
-pub(crate) fn move_to_trash(volumes: &Path, name: &str) -> io::Result<()> {
-    check_volume_dir_name(name).map_err(io::Error::other)?;
-    let number = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
-    // Also trash the staging directory of a running import, which would otherwise recreate the volume.
-    for directory in [name.to_owned(), import_staging_name(name)] {
-        let trashed = volumes.join(format!("{}{number}{directory}", trash_prefix(name)));
-        match fs::rename(volumes.join(directory), trashed) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            other => other?,
-        }
-    }
-    Ok(())
-}
-
-/// Returns the name of the staging directory of an import. It is not a valid volume name.
-pub(crate) fn import_staging_name(name: &str) -> String {
-    format!(".import-{name}")
-}
-
-/// Deletes a volume's directories in the trash, including those of earlier agents, and its standby copies.
-pub(crate) fn delete_trashed(volumes: &Path, name: &str) -> io::Result<()> {
-    let entries = match fs::read_dir(volumes) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        entries => entries?,
-    };
-    // Also delete the partial data of an abandoned move to this node.
-    remove_stale_copies(volumes, |copy| !copy.starts_with(&incoming_dir_name(name, "")))?;
-    delete_copies(volumes, name)?;
-    for entry in entries {
-        let entry = entry?;
-        if entry.file_name().to_string_lossy().starts_with(&trash_prefix(name)) {
-            remove_tree(entry.path())?;
-            tracing::info!(volume = name, "deleted the leftover data of a volume");
-        }
-    }
-    // Sync, so that the volume does not reappear after a power loss.
-    File::open(volumes)?.sync_all()
+/// Decodes a path of `/proc/PID/mountinfo`.
+pub(crate) fn unescape_mount_field(field: &str) -> String {
+    field.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\")
 }
 
 #[cfg(test)]
@@ -171,8 +132,7 @@ mod tests {
 
     #[test]
     fn auxiliary_directory_names_are_not_valid_volume_names() {
-        for name in
-            [&*incoming_dir_name("data", "1"), "data.held-1", "data.aside-1", &import_staging_name("data")]
+        for name in [&*swarm_volume::incoming_dir_name("data", "1"), "data.held-1", "data.aside-1", ".trash"]
         {
             assert!(check_volume_name(name).is_err(), "{name}");
         }
@@ -196,13 +156,13 @@ mod tests {
             measurement["data"].is_complete && (1 << 20..2 << 20).contains(&measurement["data"].bytes),
             "{measurement:?}"
         );
-        assert!(move_to_trash(&volumes, "../outside").is_err());
-        move_to_trash(&volumes, "data").unwrap();
+        let store = VolumeStore::new(volumes.clone(), home.path().to_owned());
+        assert!(store.remove("../outside", None).is_err());
+        store.remove("data", None).unwrap();
         fs::create_dir(volumes.join("data")).unwrap();
-        delete_trashed(&volumes, "data").unwrap();
+        store.remove_copies("data", None).unwrap();
         assert!(volumes.join("data").exists(), "a new volume of the name");
-        move_to_trash(&volumes, "data").unwrap();
-        delete_trashed(&volumes, "data").unwrap();
+        store.remove("data", None).unwrap();
         assert_eq!(fs::read_dir(&volumes).unwrap().count(), 0, "also what was about to be imported");
         assert!(outside.join("precious").exists());
         assert_eq!(sizes.scan(&volumes), BTreeMap::new());

@@ -124,6 +124,7 @@ impl TaskStreams {
                 | What::ImportVolume(_)
                 | What::BackUpVolume(_)
                 | What::ListBackups(_)
+                | What::ListTrash(_)
                 | What::RestoreVolume(_)
                 | What::Build(_),
             )

@@ -16,6 +16,7 @@ mod spec;
 mod container;
 mod exec_session;
 mod live_changes;
+mod missing_data;
 mod runtime;
 
 mod launch;
@@ -54,6 +55,7 @@ pub use failure::Failure;
 pub use jiff::Timestamp;
 pub use launch::{MergedLayers, read_layer};
 pub use logs::LogLimits;
+pub use missing_data::DetachedMount;
 pub use runtime::{FoundContainer, FoundState, Runtime, RuntimeConfig};
 pub use shim::lease::since_boot;
 pub use shim::{FdHolder, HeldResource};

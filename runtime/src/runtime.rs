@@ -54,7 +54,7 @@ impl RuntimeConfig {
 /// Manages the containers in one root directory.
 #[derive(Debug)]
 pub struct Runtime {
-    config: RuntimeConfig,
+    pub(crate) config: RuntimeConfig,
     cgroup_parent: PathBuf,
     cgroup_layout: CgroupLayout,
     device_filter: DeviceFilter,

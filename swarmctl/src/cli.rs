@@ -74,7 +74,9 @@ pub use stack::{
 };
 pub use token::{CreateTokenArgs, OperatorTokenArgs, SetScopeArgs, TokenCommand};
 pub use ui::UiArgs;
-pub use volume::{BackupArgs, PruneArgs, S3Args, VolumeCommand, VolumeRestoreArgs};
+pub use volume::{
+    BackupArgs, PruneArgs, S3Args, TrashArgs, TrashSelection, UndoArgs, VolumeCommand, VolumeRestoreArgs,
+};
 
 /// Runs services on a cluster of Linux hosts.
 #[derive(Debug, Parser)]

@@ -1,6 +1,7 @@
 //! Finds the node on which this client runs, by checking which node has the same files at the same paths.
 
 use std::fs;
+use std::net::{IpAddr, UdpSocket};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
@@ -11,6 +12,7 @@ use swarm_proto::v1::begin_task_stream::What;
 use swarm_proto::v1::from_task::Message;
 
 use crate::client::Client;
+use crate::failure::{Failure, Result};
 
 const MAX_CONCURRENT_NODES: usize = 64;
 const NODE_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -22,37 +24,75 @@ pub fn boot_id() -> Option<String> {
 
 /// The first of `nodes` that sees the same files as this process at all absolute `paths`. Needs the admin role.
 ///
-/// For a missing path, its nearest existing ancestor is compared. All nodes of `swarmd dev` match.
-pub async fn find<'a>(client: &Client, nodes: Vec<&'a v1::Node>, paths: &[&str]) -> Option<&'a v1::Node> {
+/// For a missing path, its nearest existing ancestor is compared. All nodes of `swarmd dev` match. It is an error
+/// if a node with the address or host name of this machine does not answer, unless it is down and another node matches.
+pub async fn find<'a>(
+    client: &Client,
+    nodes: Vec<&'a v1::Node>,
+    paths: &[&str],
+) -> Result<Option<&'a v1::Node>> {
+    let Some(boot_id) = boot_id() else { return Ok(None) };
     let identify = |path: &Path| {
         let found = fs::metadata(path).ok()?;
         let path = path.to_str()?.to_owned();
         Some(v1::compare_paths::File { path, device: found.dev(), inode: found.ino() })
     };
     let files = paths.iter().filter_map(|path| Path::new(path).ancestors().find_map(identify)).collect();
-    let request = &v1::ComparePaths { node: String::new(), boot_id: boot_id()?, files };
+    let request = &v1::ComparePaths { node: String::new(), boot_id, files };
     let compare = |node: &'a v1::Node| async move {
         let request = v1::ComparePaths { node: node.id.clone(), ..request.clone() };
-        let is_same = tokio::time::timeout(NODE_QUERY_TIMEOUT, has_same_files(client, request)).await;
-        (is_same == Ok(Some(true))).then_some(node)
+        if node.state() != v1::NodeState::Ready {
+            return (node, None);
+        }
+        (node, tokio::time::timeout(NODE_QUERY_TIMEOUT, has_same_files(client, request)).await.ok().flatten())
     };
-    let ready = nodes.into_iter().filter(|node| node.state() == v1::NodeState::Ready);
-    let mut results = futures_util::stream::iter(ready).map(compare).buffered(MAX_CONCURRENT_NODES);
-    loop {
-        if let Some(node) = results.next().await? {
-            return Some(node);
+    let mut answers = futures_util::stream::iter(nodes).map(compare).buffered(MAX_CONCURRENT_NODES);
+    let mut result = Ok(None);
+    while let Some((node, answer)) = answers.next().await {
+        match (answer, &node.engine) {
+            (Some(true), _) => return Ok(Some(node)),
+            (None, Some(engine)) if may_be_this_machine(engine) => {
+                result = Err(unanswered(&engine.hostname));
+                if node.state() == v1::NodeState::Ready {
+                    break;
+                }
+            }
+            (Some(false) | None, _) => {}
         }
     }
+    result
 }
 
+fn unanswered(host: &str) -> Failure {
+    Failure::failed("cannot tell whether swarmctl runs on a node, which decides where paths are stored")
+        .cause(format!("swarmd on {host} does not answer, and has this machine's address or host name"))
+        .hint("retry when the node is ready; to upload new paths, set SWARMCTL_PROJECT_FILES=upload")
+}
+
+fn may_be_this_machine(engine: &v1::EngineDescription) -> bool {
+    rustix::system::uname().nodename().to_bytes() == engine.hostname.as_bytes()
+        || engine.data_address.parse().is_ok_and(|address: IpAddr| UdpSocket::bind((address, 0)).is_ok())
+}
+
+/// Returns `None` if the node does not answer.
 async fn has_same_files(client: &Client, request: v1::ComparePaths) -> Option<bool> {
     let first_message = v1::BeginTaskStream { task: String::new(), what: Some(What::ComparePaths(request)) };
     let first_message = v1::ToTask { message: Some(v1::to_task::Message::Begin(first_message)) };
     let requests = futures_util::stream::iter([first_message]).chain(futures_util::stream::pending());
-    let mut responses = client.task_streams().copy(requests).await.ok()?.into_inner();
+    let mut responses = match client.task_streams().copy(requests).await {
+        // The caller is not an admin, or the cluster is too old for host paths.
+        Err(status)
+            if matches!(status.code(), tonic::Code::PermissionDenied | tonic::Code::InvalidArgument) =>
+        {
+            return Some(false);
+        }
+        responses => responses.ok()?.into_inner(),
+    };
     loop {
-        if let Message::Ended(ended) = responses.message().await.ok()??.message? {
-            return Some(ended.exit_code == 0);
+        match responses.message().await.ok()??.message? {
+            Message::Ended(ended) => return Some(ended.exit_code == 0),
+            Message::Refused(_) => return Some(false),
+            _ => {}
         }
     }
 }

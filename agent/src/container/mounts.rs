@@ -140,6 +140,7 @@ fn host_volume_mount(
     let (target, subpath) =
         (facts.expand(&mount.target).map_err(invalid)?, facts.expand_path(subpath).map_err(invalid)?);
     let failed = |source| MountError::Volume { target: target.clone(), name: name.to_owned(), source };
+    volumes.trash().await_settled(name).map_err(failed)?;
     volumes.rename_stored_copy(name).map_err(failed)?;
     let path = Path::new(&host.path);
     let source = match host.is_file {

@@ -180,6 +180,7 @@ impl LocalExecutor {
         node.task_tracker.spawn(vital_task(leases::renew_leases(Arc::clone(&containers))));
         node.task_tracker.spawn(vital_task(state_writer::run_writer(Arc::clone(&node))));
         node.task_tracker.spawn(vital_task(storage::report_sizes(Arc::clone(&storage))));
+        node.task_tracker.spawn(vital_task(storage::sweep_trash(Arc::clone(&storage))));
         node.task_tracker.spawn(vital_task(disk_probe::monitor_disks(Arc::clone(&node))));
         node.task_tracker.spawn(vital_task(disk_watch::watch_free_space(Arc::clone(&node))));
         node.task_tracker.spawn(vital_task(disk_watch::enforce_disk_limits(Arc::clone(&node))));
@@ -269,7 +270,9 @@ impl Executor for LocalExecutor {
             Operation::DropCopy(key) => warm_copies::drop_copy(storage, key),
             Operation::FinishSending(key) => moves::finish(&storage, &key),
             Operation::CancelMove(key) => moves::cancel(&storage, &key),
-            Operation::DeleteVolume { volume, epoch } => storage::delete_volume(storage, volume, epoch),
+            Operation::DeleteVolume { volume, epoch, trash } => {
+                storage::delete_volume(storage, volume, epoch, trash.map(|it| *it))
+            }
         }
     }
 
@@ -336,6 +339,10 @@ impl Executor for LocalExecutor {
 
     fn volume_locks(&self) -> &VolumeLocks {
         self.storage.locks()
+    }
+
+    fn check_disk_mounted(&self, path: &std::path::Path) -> io::Result<()> {
+        self.node.runtime.check_disk_mounted(path)
     }
 
     fn mounted_sources(&self) -> io::Result<BTreeSet<PathBuf>> {

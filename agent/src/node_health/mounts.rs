@@ -11,6 +11,7 @@ use swarm_model::{FaultScope, NodeCheck, NodeFault, TaskId};
 use tokio::process::{Child, Command};
 
 use super::{RunningTask, mount_probe};
+use crate::volumes::unescape_mount_field;
 
 /// Types of file systems that depend on a server. `fuse` also covers subtypes, e.g. `fuse.sshfs`.
 const REMOTE_FS_TYPES: [&str; 9] =
@@ -115,14 +116,10 @@ fn remote_mounts(pid: i32) -> Vec<Mount> {
 fn parse_remote_mount(line: &str) -> Option<Mount> {
     let (mount, file_system) = line.split_once(" - ")?;
     let (mut mount, mut file_system) = (mount.split(' '), file_system.split(' '));
-    let (device, target) = (mount.nth(2)?.to_owned(), unescape(mount.nth(1)?));
-    let (kind, source) = (file_system.next()?, unescape(file_system.next()?));
+    let (device, target) = (mount.nth(2)?.to_owned(), unescape_mount_field(mount.nth(1)?));
+    let (kind, source) = (file_system.next()?, unescape_mount_field(file_system.next()?));
     let is_remote = REMOTE_FS_TYPES.contains(&kind.split('.').next()?);
     is_remote.then(|| Mount { device, target, description: format!("{kind} mount {source}") })
-}
-
-fn unescape(field: &str) -> String {
-    field.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\")
 }
 
 #[cfg(test)]

@@ -5,11 +5,10 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use swarm_backup::{Backup, BackupOperation, Credentials, Destination, Job, PutResult, Retention, Worker};
-use swarm_model::{BackupCommand, BackupLocation, TaskId};
+use swarm_model::{BackupCommand, BackupLocation, TaskId, TrashCause};
 use swarm_proto::task_stream::{CHUNK_BYTES, ChunkWriter, QUEUE_CAPACITY};
 use swarm_proto::v1 as wire;
 use swarm_proto::v1::from_task::Message as TaskReply;
@@ -18,11 +17,13 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
 use super::backup_groups::{Membership, SetMember};
-use super::volume::{ChunkReader, IfNotEmpty, import_from, send_result, send_started};
+use super::import::{DataAccess, IfNotEmpty, send_receipt};
+use super::volume::{ChunkReader, send_result, send_started};
 use super::{StreamContext, StreamHalves, reject, send_message};
 use crate::container::command_arguments;
 use crate::executor::run_command;
 use crate::volumes::host_path::ReadableVolume;
+use crate::volumes::replace::Content;
 use crate::volumes::{MAX_COUNTED_FILES, VolumeStore, archive};
 
 /// The timeout of the pre-backup command. It is long, because a database dump takes time.
@@ -46,12 +47,16 @@ pub async fn back_up(
     let local_time = || u64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_micros()).unwrap_or(0);
     let now = if request.now > 0 { request.now } else { local_time() };
     let (group, member) = node.backup_groups.join(request.group, now, &node.executor);
+    let host_path = source.as_ref().map(|it| PathBuf::from(&it.path));
     let volume = match node.open_volume(&name, source).await {
         Ok(volume) => volume,
         Err(rejection) => return reject((inbound, outbound), rejection).await,
     };
     send_started(node, &name, &outbound).await;
     let work = async {
+        if let Some(path) = host_path {
+            check_attached(node, &name, &path).await?;
+        }
         if let (Some(task), Some(before)) = (task, request.before) {
             run_pre_backup_command(node, task, before).await?;
         }
@@ -86,10 +91,10 @@ pub async fn back_up(
 pub async fn restore(
     node: &StreamContext,
     request: wire::RestoreVolume,
-    source: Option<swarm_model::HostSource>,
+    data: DataAccess,
     (inbound, outbound): StreamHalves,
 ) -> Result<(), Status> {
-    let wire::RestoreVolume { name, place, of, backup, replace, identity, .. } = request;
+    let wire::RestoreVolume { name, place, of, backup, replace, identity, undo, .. } = request;
     send_started(node, &name, &outbound).await;
     let work = async {
         let backup = Some(backup).filter(|backup| !backup.is_empty());
@@ -101,16 +106,17 @@ pub async fn restore(
         let mut worker = Worker::start(&job).await?;
         let found = worker.selected_backup()?;
         let (input, chunks) = mpsc::channel(QUEUE_CAPACITY);
-        let executor = Arc::clone(&node.executor);
+        let receipt = data.receipt(&name, undo.as_ref());
         let filled = if replace { IfNotEmpty::Replace } else { IfNotEmpty::Fail };
         let import = move || {
-            import_from(ChunkReader::new(chunks, None), executor.as_ref(), &name, source.as_ref(), filled)
+            let content = Content::Archive(Box::new(ChunkReader::new(chunks, None)));
+            data.replace(&data.replacement(&name, TrashCause::Restore), content, filled)
         };
         let importing = tokio::task::spawn_blocking(import);
         let downloaded = download_archive(&mut worker, input, &outbound).await;
         let imported = importing.await.unwrap_or_else(|error| Err(io::Error::other(error)));
         // Prefer the download error, because it explains why the import's input was incomplete.
-        downloaded.and(imported)?;
+        send_receipt(downloaded.and(imported), receipt, &outbound).await?;
         send_message(&outbound, TaskReply::Backup(wire_backup(found))).await;
         Ok(())
     };
@@ -120,11 +126,16 @@ pub async fn restore(
 pub async fn list_backups(
     node: &StreamContext,
     request: wire::ListBackups,
+    data: DataAccess,
     (inbound, outbound): StreamHalves,
 ) -> Result<(), Status> {
     send_started(node, &request.name, &outbound).await;
     let work = async {
-        let wire::ListBackups { name, place, may_be_empty, verify, identity, .. } = request;
+        let wire::ListBackups { name, place, may_be_empty, verify, identity, restore_into, .. } = request;
+        if !restore_into.is_empty() {
+            let check = move || data.check(&data.replacement(&restore_into, TrashCause::Restore));
+            tokio::task::spawn_blocking(check).await.map_err(io::Error::other)??;
+        }
         let task = match (verify.is_empty(), may_be_empty) {
             (false, _) => BackupOperation::Get { backup: Some(verify), identity },
             (true, false) => BackupOperation::List,
@@ -161,6 +172,24 @@ async fn run_until_disconnect(
         () = disconnected => return Ok(()),
     };
     send_result(done, (inbound, outbound.clone())).await
+}
+
+/// Fails if the volume's tasks use another directory than the one that is now at its host path.
+async fn check_attached(node: &StreamContext, volume: &str, path: &Path) -> io::Result<()> {
+    for task in node.queries.running_tasks().await.iter().filter(|it| it.volume_sources.contains_key(volume))
+    {
+        let Some(container) = node.executor.container(task.task) else { continue };
+        let detached = tokio::task::spawn_blocking(move || container.detached_mounts())
+            .await
+            .map_err(io::Error::other)?;
+        if let Some(mount) = detached.unwrap_or_default().iter().find(|it| it.source.starts_with(path)) {
+            return Err(io::Error::other(format!(
+                "no backup was created: {}",
+                crate::node_health::data::describe(mount)
+            )));
+        }
+    }
+    Ok(())
 }
 
 async fn run_pre_backup_command(

@@ -1,28 +1,21 @@
-//! Volume export and import: streams an archive, and then reports the result.
-//!
-//! An import is unpacked next to the volume and swapped in atomically, so an interrupted import changes nothing.
+//! Volume export, and the streaming of archives in both directions.
 
-use std::fs::{self, File};
 use std::io::{self, Read};
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use rustix::fs::{CWD, RenameFlags, renameat_with, syncfs};
-use swarm_model::{HostSource, check_volume_dir_name, check_volume_name};
+use swarm_model::{HostSource, check_volume_dir_name};
 use swarm_proto::task_stream::{CHUNK_BYTES, ChunkWriter, QUEUE_CAPACITY, Window};
 use swarm_proto::v1 as wire;
 use swarm_proto::v1::from_task::Message as TaskReply;
 use swarm_proto::v1::to_task::Message as TaskRequest;
-use swarm_remove::remove_tree;
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 
 use super::{Rejection, StreamContext, StreamHalves, reject, send_last_reply, send_message, start_rejection};
-use crate::executor::Executor;
-use crate::volumes::host_path::{self, ReadableVolume, StagedReplacement};
+use crate::volumes::archive;
+use crate::volumes::host_path::ReadableVolume;
 use crate::volumes::snapshot::Snapshot;
-use crate::volumes::{LockPurpose, archive, create_volumes_directory, import_staging_name};
 
 /// The maximum number of archive chunks queued between the packing thread and the stream.
 const MAX_QUEUED_CHUNKS: usize = 4;
@@ -86,30 +79,6 @@ fn pack_consistent(snapshot: Result<Snapshot, String>, output: impl io::Write) -
     }
 }
 
-/// Replaces the volume's content with the incoming archive.
-pub async fn import(
-    node: &StreamContext,
-    request: wire::ImportVolume,
-    source: Option<HostSource>,
-    (mut inbound, outbound): StreamHalves,
-) -> Result<(), Status> {
-    let wire::ImportVolume { name, replace, only_if_empty, node: _, constraints: _ } = request;
-    let if_not_empty = match (replace, only_if_empty) {
-        (true, _) => IfNotEmpty::Replace,
-        (false, true) => IfNotEmpty::Skip,
-        (false, false) => IfNotEmpty::Fail,
-    };
-    send_started(node, &name, &outbound).await;
-    let executor = Arc::clone(&node.executor);
-    let done = receive_archive(&mut inbound, &outbound, move |chunks| {
-        import_from(chunks, executor.as_ref(), &name, source.as_ref(), if_not_empty)
-    });
-    match done.await? {
-        Some(done) => send_result(done, (inbound, outbound)).await,
-        None => Ok(()),
-    }
-}
-
 /// Feeds the incoming archive to `consume` on a blocking thread. Returns `None` if the operator disconnects.
 pub async fn receive_archive<T: Send + 'static>(
     inbound: &mut Streaming<wire::ToTask>,
@@ -146,22 +115,25 @@ impl StreamContext {
         name: &str,
         source: Option<HostSource>,
     ) -> Result<ReadableVolume, Rejection> {
-        let store = self.executor.volumes().filter(|_| check_volume_dir_name(name).is_ok());
-        if let Some((source, store)) = source.zip(store) {
-            let volumes = store.directory().to_owned();
-            let opened = tokio::task::spawn_blocking(move || ReadableVolume::open(&source, &volumes)).await;
-            return opened
-                .map_err(io::Error::other)
-                .flatten()
-                .map_err(|error| start_rejection(error.to_string()));
-        }
-        store
-            .map_or(Ok(()), |store| store.check_identity(name))
-            .map_err(|error| start_rejection(error.to_string()))?;
-        let volume = store.map(|store| store.directory().join(name)).filter(|volume| volume.is_dir());
-        volume
-            .map(ReadableVolume::from_store)
-            .ok_or_else(|| start_rejection(format!("volume {name} not found on {}", self.hostname)))
+        let not_found = io::Error::other(format!("volume {name} not found on {}", self.hostname));
+        let (executor, name) = (Arc::clone(&self.executor), name.to_owned());
+        let open = move || {
+            let Some(store) = executor.volumes().filter(|_| check_volume_dir_name(&name).is_ok()) else {
+                return Err(not_found);
+            };
+            if let Some(source) = source {
+                store.trash().await_settled(&name)?;
+                executor.check_disk_mounted(source.path.as_ref())?;
+                return ReadableVolume::open(&source, store.directory());
+            }
+            store.check_identity(&name)?;
+            Some(store.directory().join(name))
+                .filter(|it| it.is_dir())
+                .map(ReadableVolume::from_store)
+                .ok_or(not_found)
+        };
+        let opened = tokio::task::spawn_blocking(open).await.map_err(io::Error::other).flatten();
+        opened.map_err(|error| start_rejection(error.to_string()))
     }
 }
 
@@ -177,99 +149,6 @@ pub async fn send_result(done: io::Result<()>, (inbound, outbound): StreamHalves
     }
     let ended = wire::TaskCommandEnded { exit_code: done.is_err().into() };
     send_last_reply((inbound, outbound), TaskReply::Ended(ended)).await
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum IfNotEmpty {
-    Fail,
-    Replace,
-    /// Keep the existing content and report success.
-    Skip,
-}
-
-/// Unpacks an archive next to the volume, and swaps the result in.
-pub fn import_from(
-    mut chunks: ChunkReader,
-    executor: &dyn Executor,
-    name: &str,
-    source: Option<&HostSource>,
-    if_not_empty: IfNotEmpty,
-) -> io::Result<()> {
-    let store =
-        executor.volumes().ok_or_else(|| io::Error::other("volumes are not supported on this node"))?;
-    let volumes = store.directory();
-    check_volume_name(name).map_err(io::Error::other)?;
-    let import = executor.volume_locks().acquire(name, LockPurpose::Import)?;
-    let volume = source.map_or_else(|| volumes.join(name), |source| PathBuf::from(&source.path));
-    let is_empty = || match source {
-        Some(source) => host_path::is_empty(source),
-        None => Ok(!volume.exists() || fs::read_dir(&volume)?.next().is_none()),
-    };
-    if if_not_empty == IfNotEmpty::Skip {
-        store.check_identity(name)?;
-        if !is_empty()? {
-            return Ok(());
-        }
-    }
-    let check_replaceable = || -> io::Result<()> {
-        if executor.mounted_sources()?.iter().any(|source| source.starts_with(&volume)) {
-            return Err(io::Error::other(format!(
-                "volume {name} is in use by a running task: nothing was changed"
-            )));
-        }
-        if if_not_empty == IfNotEmpty::Replace || is_empty()? {
-            Ok(())
-        } else {
-            Err(io::Error::other(format!("volume {name} is not empty; to replace its contents, add --force")))
-        }
-    };
-    check_replaceable()?;
-    if let Some(source) = source {
-        let replacement = StagedReplacement::unpack(source, chunks)?;
-        return import.with_starts_blocked(|| check_replaceable().and_then(|()| replacement.commit(None)));
-    }
-    create_volumes_directory(volumes)?;
-    let staging = StagingDirectory::new(volumes, name)?;
-    archive::unpack(&mut chunks, &staging.0)?;
-    // Consume the zero padding that may follow the archive's end marker.
-    io::copy(&mut chunks, &mut io::sink())?;
-    syncfs(File::open(&staging.0)?)?;
-    import.with_starts_blocked(|| {
-        check_replaceable()?;
-        if !staging.0.exists() {
-            return Err(io::Error::other(format!("volume {name} was removed during the operation")));
-        }
-        store.forget_identity(name)?;
-        if volume.exists() {
-            renameat_with(CWD, &staging.0, CWD, &volume, RenameFlags::EXCHANGE)?;
-        } else {
-            fs::rename(&staging.0, &volume)?;
-        }
-        // Delete the identity record again: the periodic scan may have recorded the old directory before the swap.
-        store.forget_identity(name)
-    })?;
-    File::open(volumes)?.sync_all()
-}
-
-/// A staging directory next to a volume. Dropping this removes the directory with its content.
-struct StagingDirectory(PathBuf);
-
-impl StagingDirectory {
-    fn new(volumes: &Path, name: &str) -> io::Result<Self> {
-        let staging = Self(volumes.join(import_staging_name(name)));
-        // Remove the remains of an interrupted import.
-        remove_tree(&staging.0)?;
-        fs::create_dir(&staging.0)?;
-        Ok(staging)
-    }
-}
-
-impl Drop for StagingDirectory {
-    fn drop(&mut self) {
-        if let Err(error) = remove_tree(&self.0) {
-            tracing::warn!(%error, path = %self.0.display(), "cannot remove the temporary files of a volume import");
-        }
-    }
 }
 
 /// Reads an archive from a channel of chunks. A `None` chunk marks the end of the archive.

@@ -14,12 +14,10 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Component, Path, PathBuf};
 
-use rustix::buffer::spare_capacity;
 use rustix::fs::{
-    Dir, Mode, OFlags, ResolveFlags, Timespec, Timestamps, UTIME_OMIT, fgetxattr, flistxattr, fstatvfs,
-    futimens, openat, openat2, readlinkat,
+    Dir, Mode, OFlags, ResolveFlags, Timespec, Timestamps, UTIME_OMIT, fstatvfs, futimens, openat, openat2,
+    readlinkat,
 };
-use rustix::io::Errno;
 use tar::{Archive, Builder, Entry, EntryType, Header};
 
 use super::xattrs::{self, Attributes, XattrExtractor};
@@ -29,8 +27,6 @@ use super::{RESERVED_FREE_BYTES, sparse};
 const MAX_DIRECTORY_DEPTH: u32 = 128;
 /// The number of hard-linked files that are tracked, to bound memory. Further links are packed as full copies.
 const MAX_HARD_LINKS: usize = 100_000;
-/// The kernel's size limit for a file's list of extended attribute names, and for one value.
-const MAX_XATTR_BYTES: usize = 64 << 10;
 /// The size limit for the headers before one file's content. The file's name and attributes are held in memory.
 pub(crate) const MAX_HEADER_BYTES: u64 = 8 << 20;
 /// Free space is checked after this many archive bytes. Many small files take more space on disk than in an archive.
@@ -71,7 +67,8 @@ impl<W: Write> Packer<W> {
         for entry in Dir::read_from(directory)? {
             let entry = entry?;
             let file_name = entry.file_name();
-            if file_name != c"." && file_name != c".." {
+            let is_trash = file_name.to_bytes().starts_with(swarm_volume::TRASH_PREFIX.as_bytes());
+            if file_name != c"." && file_name != c".." && !is_trash {
                 let name = name.join(OsStr::from_bytes(file_name.to_bytes()));
                 match self.add_entry(directory, file_name, &name, depth) {
                     // The file was deleted after the directory was listed.
@@ -127,19 +124,10 @@ impl<W: Write> Packer<W> {
 
     /// Adds a file's extended attributes as a pax header, which must precede the file's entry.
     fn add_attributes(&mut self, file: impl AsFd) -> io::Result<()> {
-        let mut names = Vec::with_capacity(MAX_XATTR_BYTES);
-        match flistxattr(&file, spare_capacity(&mut names)) {
-            Ok(0) | Err(Errno::OPNOTSUPP) => return Ok(()),
-            Ok(_) => {}
-            Err(error) => return Err(error.into()),
-        }
-        let mut found = Vec::new();
-        for name in names.split(|byte| *byte == 0).filter_map(|name| std::str::from_utf8(name).ok()) {
-            let mut value = Vec::with_capacity(MAX_XATTR_BYTES);
-            if !name.is_empty() && fgetxattr(&file, name, spare_capacity(&mut value)).is_ok() {
-                found.push((format!("{}{name}", xattrs::PAX_PREFIX), value));
-            }
-        }
+        let to_pax =
+            |(name, value)| Some((format!("{}{}", xattrs::PAX_PREFIX, String::from_utf8(name).ok()?), value));
+        let found: Vec<(String, Vec<u8>)> =
+            xattrs::read_xattrs(file)?.into_iter().filter_map(to_pax).collect();
         self.archive
             .append_pax_extensions(found.iter().map(|(name, value)| (name.as_str(), value.as_slice())))
     }
@@ -186,10 +174,12 @@ impl<R: Read> Read for DiskLimitedReader<'_, R> {
         if self.bytes_since_check >= SPACE_CHECK_BYTES {
             self.bytes_since_check = 0;
             let disk = fstatvfs(&self.disk)?;
-            if disk.f_bavail.saturating_mul(disk.f_frsize) < RESERVED_FREE_BYTES {
+            // The reserve of a small disk stays below the level at which the trash is emptied.
+            let reserve = RESERVED_FREE_BYTES.min(disk.f_blocks.saturating_mul(disk.f_frsize) / 10);
+            if disk.f_bavail.saturating_mul(disk.f_frsize) < reserve {
                 let text = format!(
                     "the disk that stores volumes has less than {} MiB left: free up or add disk space",
-                    RESERVED_FREE_BYTES >> 20
+                    reserve >> 20
                 );
                 return Err(io::Error::new(io::ErrorKind::StorageFull, text));
             }

@@ -13,6 +13,7 @@ use std::time::UNIX_EPOCH;
 
 use tokio::sync::Notify;
 
+use super::trash::Trash;
 use super::{create_volumes_directory, volume_names};
 use crate::state_store::VOLUME_RECORD_EXTENSION;
 
@@ -23,15 +24,25 @@ pub struct VolumeStore {
     /// The directory of the record files, which hold each volume directory's creation time.
     records_directory: PathBuf,
     changed: Arc<Notify>,
+    trash: Arc<Trash>,
 }
 
 impl VolumeStore {
     pub fn new(directory: PathBuf, records_directory: PathBuf) -> Self {
-        Self { directory, records_directory, changed: Arc::default() }
+        Self {
+            trash: Arc::new(Trash::new(&directory)),
+            directory,
+            records_directory,
+            changed: Arc::default(),
+        }
     }
 
     pub fn directory(&self) -> &Path {
         &self.directory
+    }
+
+    pub(crate) fn trash(&self) -> &Trash {
+        &self.trash
     }
 
     /// Returns a volume's directory after [`Self::check_identity`], and creates it if the volume is new.
@@ -70,6 +81,7 @@ impl VolumeStore {
 
     /// Fails with a message for operators if the volume's recorded directory is missing or was replaced.
     pub fn check_identity(&self, name: &str) -> io::Result<()> {
+        self.trash.await_settled(name)?;
         let path = self.directory.join(name);
         let Some(recorded) = self.recorded_identity(name) else { return Ok(()) };
         let found = match creation_time(&path) {

@@ -1,19 +1,19 @@
-//! Reads and replaces the host path that backs a volume. The path belongs to its user: only an explicit import replaces
-//! its contents. Containers may write there, so the path is opened once and then used through its file descriptor.
+//! Reads the host path that backs a volume. Containers may write there, so the path is opened once and then used
+//! through its file descriptor.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustix::fs::{CWD, Mode, OFlags, RenameFlags, ResolveFlags, openat2, renameat_with, syncfs};
+use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
 use swarm_model::HostSource;
 use swarm_remove::remove_tree;
 
-use super::{archive, create_volumes_directory};
+use super::create_volumes_directory;
 
 /// The name prefix of temporary directories. No volume name has this prefix.
 const TEMPORARY_PREFIX: &str = ".swarm-temporary-";
@@ -74,72 +74,6 @@ pub(crate) fn remove_temporary_dirs(volumes: &Path) -> io::Result<()> {
         }
     }
     Ok(())
-}
-
-pub(crate) fn is_empty(source: &HostSource) -> io::Result<bool> {
-    match open(source) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
-        Ok(file) if source.is_file => Ok(file.metadata()?.len() == 0),
-        Ok(directory) => Ok(fs::read_dir(descriptor_path(&directory))?.next().is_none()),
-        Err(error) => Err(error),
-    }
-}
-
-/// An archive that was unpacked next to a host path, ready to replace it.
-pub(crate) struct StagedReplacement {
-    directory: TemporaryDirectory,
-    /// The unpacked directory or file.
-    content: PathBuf,
-    /// The host path, without symbolic links.
-    target: PathBuf,
-}
-
-impl StagedReplacement {
-    pub fn unpack(source: &HostSource, mut input: impl Read) -> io::Result<Self> {
-        let target = resolve(source)?;
-        let directory = TemporaryDirectory::new(target.parent().unwrap_or(&target))?;
-        let root = directory.0.join("volume");
-        fs::create_dir(&root)?;
-        archive::unpack(&mut input, &root)?;
-        // An archive may be padded with zeros.
-        io::copy(&mut input, &mut io::sink())?;
-        let content = if source.is_file { root.join(file_name(&source.path)?) } else { root.clone() };
-        if source.is_file
-            && !(fs::read_dir(&root)?.count() == 1 && content.symlink_metadata().is_ok_and(|it| it.is_file()))
-        {
-            return Err(io::Error::other(format!(
-                "the volume is the file {}, so its archive must contain only that file",
-                source.path
-            )));
-        }
-        syncfs(File::open(&root)?)?;
-        Ok(Self { directory, content, target })
-    }
-
-    pub fn target(&self) -> &Path {
-        &self.target
-    }
-
-    /// Swaps the content in atomically. The previous content gets the file name `keep_as`, or is deleted.
-    pub fn commit(self, keep_as: Option<&str>) -> io::Result<()> {
-        let parent = self.directory.0.parent().unwrap_or(&self.target);
-        let rename = |from: &Path, to: &Path, flags| {
-            renameat_with(CWD, from, CWD, to, flags).map_err(|error| {
-                let text = match error {
-                    rustix::io::Errno::BUSY | rustix::io::Errno::XDEV => "it is a mount point".to_owned(),
-                    other => other.to_string(),
-                };
-                io::Error::other(format!("cannot replace {}: {text}", self.target.display()))
-            })
-        };
-        let exists = self.target.symlink_metadata().is_ok();
-        if let Some(name) = keep_as.filter(|_| exists) {
-            rename(&self.target, &parent.join(file_name(name)?), RenameFlags::NOREPLACE)?;
-        }
-        let flags = if exists && keep_as.is_none() { RenameFlags::EXCHANGE } else { RenameFlags::NOREPLACE };
-        rename(&self.content, &self.target, flags)?;
-        File::open(parent)?.sync_all()
-    }
 }
 
 fn open(source: &HostSource) -> io::Result<File> {

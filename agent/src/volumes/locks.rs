@@ -62,23 +62,28 @@ impl VolumeLocks {
 }
 
 impl VolumeLock {
-    /// Runs a short operation. Fails with a message for operators if a container is already starting with the volume.
-    pub fn with_starts_blocked<T>(&self, act: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-        let (state, swap_done) = &*self.locks.0;
-        {
-            let mut state = state.lock();
-            if state.starting_counts.contains_key(&self.volume) {
-                return Err(io::Error::other(format!(
-                    "volume {} is in use by a starting task: nothing was changed",
-                    self.volume
-                )));
-            }
-            state.swapping_volumes.insert(self.volume.clone());
+    /// Delays the start of containers with the volume. Fails with a message for operators if one is already starting.
+    pub fn block_starts(&self) -> io::Result<SwapGuard<'_>> {
+        let mut state = self.locks.0.0.lock();
+        if state.starting_counts.contains_key(&self.volume) {
+            return Err(io::Error::other(format!(
+                "volume {} is in use by a starting task: nothing was changed",
+                self.volume
+            )));
         }
-        let done = act();
-        state.lock().swapping_volumes.remove(&self.volume);
+        state.swapping_volumes.insert(self.volume.clone());
+        Ok(SwapGuard(self))
+    }
+}
+
+#[derive(Debug)]
+pub struct SwapGuard<'a>(&'a VolumeLock);
+
+impl Drop for SwapGuard<'_> {
+    fn drop(&mut self) {
+        let (state, swap_done) = &*self.0.locks.0;
+        state.lock().swapping_volumes.remove(&self.0.volume);
         swap_done.notify_all();
-        done
     }
 }
 

@@ -7,11 +7,15 @@ use std::cell::RefCell;
 use std::io::{self, Read};
 use std::os::fd::AsFd;
 
-use rustix::fs::{XattrFlags, fsetxattr};
+use rustix::buffer::spare_capacity;
+use rustix::fs::{XattrFlags, fgetxattr, flistxattr, fsetxattr};
+use rustix::io::Errno;
 use tar::{GnuExtSparseHeader, Header};
 
 /// The pax key prefix that other tar programs use for extended attributes.
 pub(super) const PAX_PREFIX: &str = "SCHILY.xattr.";
+/// The kernel's size limit for a file's list of extended attribute names, and for one value.
+pub(super) const MAX_XATTR_BYTES: usize = 64 << 10;
 const BLOCK_BYTES: u64 = 512;
 
 pub(super) type Attributes = Vec<(Vec<u8>, Vec<u8>)>;
@@ -119,6 +123,20 @@ impl<R: Read> Read for XattrExtractor<'_, R> {
 fn round_up_to_blocks(bytes: u64) -> io::Result<u64> {
     let whole = bytes.checked_next_multiple_of(BLOCK_BYTES);
     whole.ok_or_else(|| io::Error::other("invalid archive: an entry's size is too large"))
+}
+
+pub(super) fn read_xattrs(file: impl AsFd) -> io::Result<Attributes> {
+    let mut names = Vec::with_capacity(MAX_XATTR_BYTES);
+    match flistxattr(&file, spare_capacity(&mut names)) {
+        Ok(_) | Err(Errno::OPNOTSUPP) => {}
+        Err(error) => return Err(error.into()),
+    }
+    let read = |name: &[u8]| {
+        let mut value = Vec::with_capacity(MAX_XATTR_BYTES);
+        fgetxattr(&file, name, spare_capacity(&mut value)).ok()?;
+        Some((name.to_vec(), value))
+    };
+    Ok(names.split(|byte| *byte == 0).filter(|name| !name.is_empty()).filter_map(read).collect())
 }
 
 pub(super) fn set_xattrs(file: impl AsFd, attributes: &Attributes) -> io::Result<()> {

@@ -81,7 +81,8 @@ async fn read_only_streams_do_not_crowd_out_other_streams() {
     let call = |listener: &TcpListener, is_read_only| {
         let manager = listener.local_addr().unwrap().to_string();
         let stream_id = "1".to_owned();
-        let call = TaskStreamCall { stream_id, task: Some(TASK), manager, is_read_only, source: None };
+        let call =
+            TaskStreamCall { stream_id, task: Some(TASK), manager, is_read_only, source: None, rules: None };
         ManagerMessage::OpenTaskStream(call)
     };
     for _ in 0..200 {

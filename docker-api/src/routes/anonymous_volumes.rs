@@ -44,7 +44,7 @@ pub async fn remove(cluster: &Cluster, container: &Container) -> Result<()> {
         if let Some(Kind::VolumeName(name)) = &mount.kind
             && name.starts_with(container.id())
         {
-            match cluster.volumes().remove(v1::RemoveVolumeRequest { name: name.clone() }).await {
+            match cluster.volumes().remove(v1::RemoveVolumeRequest { name: name.clone(), undo: None }).await {
                 Err(status) if status.code() == tonic::Code::FailedPrecondition => {}
                 result => drop(none_if_not_found(result)?),
             }

@@ -85,7 +85,7 @@ pub async fn remove(call: ApiCall) -> Result {
         }
         volume => volume?,
     };
-    match call.cluster().volumes().remove(v1::RemoveVolumeRequest { name: name.clone() }).await {
+    match call.cluster().volumes().remove(v1::RemoveVolumeRequest { name: name.clone(), undo: None }).await {
         // Clients match on this text.
         Err(status) if status.code() == Code::FailedPrecondition && !services.is_empty() => {
             Err(Error::conflict(format!("remove {name}: volume is in use - [{}]", services.join(", "))))
@@ -111,7 +111,13 @@ pub async fn prune(call: ApiCall) -> Result {
         if !is_prunable(&volume, all) || !filters.should_prune(&volume.labels) {
             continue;
         }
-        match call.cluster().volumes().remove(v1::RemoveVolumeRequest { name: volume.name.clone() }).await {
+        let undo = Some(v1::UndoOptions { purge: true, ..Default::default() });
+        match call
+            .cluster()
+            .volumes()
+            .remove(v1::RemoveVolumeRequest { name: volume.name.clone(), undo })
+            .await
+        {
             Err(status) if matches!(status.code(), Code::FailedPrecondition | Code::NotFound) => {}
             Err(status) => return Err(status.into()),
             Ok(_) => {

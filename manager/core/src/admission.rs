@@ -24,7 +24,7 @@ pub(crate) mod operator;
 mod ports;
 mod proxy_ports;
 pub(crate) mod relocate;
-pub(crate) mod remove_copy;
+pub(crate) mod remove_volume;
 pub(crate) mod restore_volume;
 pub(crate) mod rollback;
 mod route_access;

@@ -6,7 +6,7 @@
 pub use crate::admission::{AnyCommand, Command};
 pub use crate::admission::{
     autoscale::WakeService, backup::*, canary::*, certificates::*, cluster::*, file::*, image::*,
-    move_volume::*, network::*, node::*, operator::*, relocate::*, remove_copy::*, restore_volume::*,
+    move_volume::*, network::*, node::*, operator::*, relocate::*, remove_volume::*, restore_volume::*,
     rollback::*, service::*, stack::*, task_access::*, volume::*, volume_directory::*,
 };
 pub use crate::observed::node_health::ReportFreshness;

@@ -201,6 +201,7 @@ fn check_label(check: NodeCheck) -> &'static str {
         NodeCheck::Tunnel => "tunnel",
         NodeCheck::Disk => "disk",
         NodeCheck::Mounts => "mounts",
+        NodeCheck::Data => "data",
         NodeCheck::Ports => "ports",
         NodeCheck::Clock => "clock",
         NodeCheck::Raft => "raft",

@@ -56,6 +56,7 @@ impl Operations {
             manager,
             is_read_only: false,
             source: None,
+            rules: None,
         });
         let hostname = &builder.node.engine.hostname;
         if self.engine.send_to_node(builder.node.id, call).await {

@@ -85,6 +85,7 @@ pub const PERMISSIONS: &[Permission] = &[
     ("Clusters/SetNodeLoss", Admins, Write, Denied),
     ("Clusters/SetPrivileges", Admins, Write, Denied),
     ("Clusters/SetProxy", Admins, Write, Denied),
+    ("Clusters/SetTrashRetention", Admins, Write, Denied),
     ("Clusters/StoreBackup", Admins, Write, Denied),
     ("Clusters/TestAlertWebhook", Admins, Write, Denied),
     ("DockerSocket/Relay", Nodes, Upload, Denied),

@@ -57,7 +57,14 @@ impl Operations {
             }
             self.command(by, RecordTaskAccess { task: task.id, verb, command }).await?;
         }
-        let call = TaskStreamCall { stream_id, task: Some(task.id), manager, is_read_only, source: None };
+        let call = TaskStreamCall {
+            stream_id,
+            task: Some(task.id),
+            manager,
+            is_read_only,
+            source: None,
+            rules: None,
+        };
         let call = ManagerMessage::OpenTaskStream(call);
         if let Some(node) = task.node
             && self.engine.send_to_node(node, call).await
@@ -87,6 +94,7 @@ impl Operations {
             manager,
             is_read_only: true,
             source: None,
+            rules: None,
         });
         if self.engine.send_to_node(node.id, call).await {
             return Ok(hostname.clone());

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use swarm_manager_core::api::{
-    AccessVolume, ApiError, CheckBackupAccess, GetAnyVolume, GetNode, GetSecrets, GetService, ListNodes,
-    ListTasks, ListVolumes, NodeView, PlanRestore, RecordTaskAccess, StackVolumeCounts, VolumeAccessKind,
-    VolumeView, WakeService, check_backup_location,
+    AccessVolume, ApiError, CheckBackupAccess, GetAnyVolume, GetDataRules, GetNode, GetSecrets, GetService,
+    ListNodes, ListTasks, ListVolumes, NodeView, PlanRestore, RecordTaskAccess, Replacement,
+    StackVolumeCounts, VolumeAccessKind, VolumeView, WakeService, check_backup_location,
 };
 use swarm_model::{
     Availability, BackupCommand, Constraint, HostSource, ManagerMessage, NodeId, NodeState, OperatorRole,
@@ -27,12 +27,14 @@ pub struct VolumeStreamRequest {
     pub volume: String,
     /// The node's ID or host name. If empty, the node is chosen from the volume's location.
     pub node: String,
-    /// The kind of access, or `None` to only list backups, which also works for a removed volume.
+    /// The kind of access, or `None` for a request that only lists or checks, which needs no volume.
     pub access: Option<VolumeAccessKind>,
     /// Whether the restore targets a new node because the volume's node is lost. `FinishRestore` commits it later.
     pub is_staged_restore: bool,
-    /// A volume that the caller is about to restore. Only the permission is checked.
-    pub planned_restore: Option<String>,
+    /// The data that the request replaces. Without `access`, the replacement is only checked.
+    pub replacement: Option<Replacement>,
+    /// See [`AccessVolume::allows_readers`].
+    pub allows_readers: bool,
     /// The backups that the request lists, reads or adds to.
     pub backups: Option<CheckBackupAccess>,
     pub pre_backup_command: Option<BackupCommand>,
@@ -56,7 +58,8 @@ impl Operations {
             node,
             access,
             is_staged_restore,
-            planned_restore,
+            replacement,
+            allows_readers,
             backups,
             pre_backup_command,
             constraints,
@@ -71,16 +74,13 @@ impl Operations {
         if let Some(access) = access {
             // The node is chosen below, and does not matter to the scope.
             let node = NodeId::from_u128(0);
-            self.check_scope(&by, || AccessVolume { volume: volume.clone(), node, access }.into()).await?;
+            self.check_scope(&by, || {
+                AccessVolume { volume: volume.clone(), node, access, allows_readers }.into()
+            })
+            .await?;
         }
         if let Some(backups) = backups {
             self.check_backups(&by, backups).await?;
-        }
-        if let Some(target) = planned_restore
-            && by.actor_lacking_role(OperatorRole::Admin).is_some()
-            && self.query(&by, GetAnyVolume(target)).await?.volume.host_path.is_some()
-        {
-            return Err(ApiError::Denied(HOST_PATH_RESTORE_DENIED.to_owned()).into());
         }
         let NodeView { node, .. } = self.node_of_volume(&by, &volume, &node, access, &constraints).await?;
         let task = match pre_backup_command {
@@ -89,18 +89,28 @@ impl Operations {
             }
             None => None,
         };
-        let source = if access.is_some() { self.host_source(&by, &volume, node.id).await? } else { None };
+        let target = replacement.as_ref().map(|it| &it.volume).or(access.map(|_| &volume));
+        let source = match target {
+            Some(target) => self.host_source(&by, target, node.id).await?,
+            None => None,
+        };
+        if source.is_some()
+            && (is_staged_restore || access.is_none())
+            && by.actor_lacking_role(OperatorRole::Admin).is_some()
+        {
+            return Err(ApiError::Denied(HOST_PATH_RESTORE_DENIED.to_owned()).into());
+        }
+        let rules =
+            GetDataRules { caller: by.clone(), node: node.id, now: self.engine.clock().now(), replacement };
         if is_staged_restore {
-            if source.is_some() && by.actor_lacking_role(OperatorRole::Admin).is_some() {
-                return Err(ApiError::Denied(HOST_PATH_RESTORE_DENIED.to_owned()).into());
-            }
             let plan =
                 PlanRestore { volume, node: Some(node.id.to_string()), empty_volumes: BTreeSet::new() };
             self.query(&by, plan).await?;
         } else if let Some(access) = access {
-            self.command(by, AccessVolume { volume, node: node.id, access }).await?;
+            self.command(by, AccessVolume { volume, node: node.id, access, allows_readers }).await?;
         }
-        let call = TaskStreamCall { stream_id, task, manager, is_read_only: false, source };
+        let rules = Some(self.query(&Principal::Manager, rules).await?);
+        let call = TaskStreamCall { stream_id, task, manager, is_read_only: false, source, rules };
         let call = ManagerMessage::OpenTaskStream(call);
         let hostname = &node.engine.hostname;
         if self.engine.send_to_node(node.id, call).await {

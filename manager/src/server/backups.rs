@@ -2,7 +2,9 @@
 
 mod scheduler;
 
-use swarm_manager_core::api::{CheckBackupAccess, GetFile, GetSecrets, ReadSecret, VolumeAccessKind};
+use swarm_manager_core::api::{
+    CheckBackupAccess, GetFile, GetSecrets, ReadSecret, Replacement, VolumeAccessKind,
+};
 use swarm_model::{BackupLocation, Constraint, FileKind, Principal};
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
@@ -25,6 +27,8 @@ pub fn volume_request(
     };
     let (volume, node, access, backup_location, pre_backup) = match what {
         What::ExportVolume(it) => (&it.name, &it.node, Some(VolumeAccessKind::Export), None, None),
+        What::ImportVolume(it) if it.dry_run => (&it.name, &it.node, None, None, None),
+        What::ListTrash(it) => (&String::new(), &it.node, None, None, None),
         What::ImportVolume(it) => (&it.name, &it.node, Some(VolumeAccessKind::Import), None, None),
         What::BackUpVolume(it) => {
             (&it.name, &it.node, Some(VolumeAccessKind::BackUp), read(&it.place)?, it.before.clone())
@@ -61,10 +65,8 @@ pub fn volume_request(
         node: node.clone(),
         access,
         is_staged_restore: matches!(what, What::RestoreVolume(it) if it.staged),
-        planned_restore: match what {
-            What::ListBackups(it) if !it.restore_into.is_empty() => Some(it.restore_into.clone()),
-            _ => None,
-        },
+        replacement: replacement(what)?,
+        allows_readers: matches!(what, What::ImportVolume(it) if it.mirror.is_some()),
         backups: backup_location.map(|location| CheckBackupAccess {
             volume: if let What::RestoreVolume(it) = what { it.of.clone() } else { volume.clone() },
             location,
@@ -77,6 +79,18 @@ pub fn volume_request(
         stream_id: stream.to_owned(),
         manager: manager.to_owned(),
     }))
+}
+
+/// Returns the data that the request replaces, or whose replacement it checks.
+fn replacement(what: &What) -> Result<Option<Replacement>, Status> {
+    let (volume, undo, together) = match what {
+        What::ImportVolume(it) => (&it.name, it.undo.clone(), it.together.clone()),
+        What::RestoreVolume(it) => (&it.name, it.undo.clone(), it.together.clone()),
+        What::CopyVolumeToHost(it) => (&it.name, it.undo.clone(), Vec::new()),
+        What::ListBackups(it) if !it.restore_into.is_empty() => (&it.restore_into, None, it.together.clone()),
+        _ => return Ok(None),
+    };
+    Ok(Some(Replacement { volume: volume.clone(), undo: super::volumes::undo_options(undo)?, together }))
 }
 
 fn parse_constraints(texts: &[String]) -> Result<Vec<Constraint>, Status> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use swarm_manager_core::api::{
     GetCluster, GetProxy, GetSecrets, ProxyNodeView, RenewTunnelKeys, SetAlertWebhook, SetBindPaths,
     SetCertificateLife, SetClusterBackups, SetDockerSettings, SetEncryption, SetHealthPort, SetNodeLoss,
-    SetPrivileges, SetProxy,
+    SetPrivileges, SetProxy, SetTrashRetention,
 };
 use swarm_model::{AlertFormat, Constraint, Principal, ProxySettings};
 use swarm_pki::JoinToken;
@@ -101,6 +101,15 @@ impl Clusters for Operations {
     async fn set_bind_paths(&self, request: Request<v1::SetBindPathsRequest>) -> Reply<v1::Cluster> {
         let (by, v1::SetBindPathsRequest { add, remove }) = split_principal(request)?;
         Ok(Response::new(views::wire_cluster(&self.command(by, SetBindPaths { add, remove }).await?)))
+    }
+
+    async fn set_trash_retention(
+        &self,
+        request: Request<v1::SetTrashRetentionRequest>,
+    ) -> Reply<v1::Cluster> {
+        let (by, request) = split_principal(request)?;
+        let retention = SetTrashRetention(Duration::from_millis(request.retention_ms));
+        Ok(Response::new(views::wire_cluster(&self.command(by, retention).await?)))
     }
 
     async fn set_health_port(&self, request: Request<v1::SetHealthPortRequest>) -> Reply<v1::Cluster> {

@@ -29,7 +29,7 @@ impl Stacks for Operations {
         let wire = request
             .spec
             .ok_or_else(|| Status::invalid_argument("invalid request: the stack specification is missing"))?;
-        let v1::StackSpec { name, services, networks, volumes, files, backups, preview } = wire;
+        let v1::StackSpec { name, services, networks, volumes, files, backups, preview, project } = wire;
         let schedule = |(volume, it): (String, v1::BackupSchedule)| it.try_into().map(|it| (volume, it));
         let backups: BTreeMap<String, BackupSchedule> =
             backups.into_iter().map(schedule).collect::<Result<_, _>>().map_err(from_convert_error)?;
@@ -63,6 +63,7 @@ impl Stacks for Operations {
                 supported_format: Some(request.knows_format).filter(|format| *format != 0),
                 is_draft: request.dry_run && request.list_image_volumes,
                 unmount_volumes: request.unmount_volumes.into_iter().collect(),
+                project: project.unwrap_or_default().try_into().map_err(from_convert_error)?,
             },
             preview: preview.map(|v1::PreviewSpec { of, name, ttl_ms }| PreviewRequest {
                 of,
@@ -115,8 +116,9 @@ impl Stacks for Operations {
     }
 
     async fn remove(&self, request: Request<v1::RemoveStackRequest>) -> Reply<v1::RemoveStackResponse> {
-        let (by, v1::RemoveStackRequest { name, volumes }) = split_principal(request)?;
-        let removed = wire_deployment(self.command(by, RemoveStack { name, remove_volumes: volumes }).await?);
+        let (by, v1::RemoveStackRequest { name, volumes, undo }) = split_principal(request)?;
+        let remove_volumes = volumes.then_some(volumes::undo_options(undo)?);
+        let removed = wire_deployment(self.command(by, RemoveStack { name, remove_volumes }).await?);
         Ok(Response::new(v1::RemoveStackResponse { changes: removed.changes, warnings: removed.warnings }))
     }
 }
@@ -181,6 +183,7 @@ fn wire_stack(view: &StackView) -> v1::Stack {
         revision: stack.revision,
         services: view.services.iter().map(|service| service.spec.name.clone()).collect(),
         networks: view.networks.clone(),
+        project: stack.current_revision().map(|revision| (&revision.project).into()),
         volumes: view.volumes.clone(),
         secrets: files(FileKind::Secret),
         configs: files(FileKind::Config),

@@ -38,6 +38,8 @@ pub(super) async fn limit_request(
         | What::CopyIn(_)
         | What::CopyOut(_)
         | What::Top(_)
+        // The node shows only the entries of the caller.
+        | What::ListTrash(_)
         // `backups` and `builds` limit these.
         | What::ExportVolume(_)
         | What::ImportVolume(_)

@@ -77,6 +77,7 @@ impl TaskStreams for TaskStreamCalls {
                     | What::ImportVolume(_)
                     | What::BackUpVolume(_)
                     | What::ListBackups(_)
+                    | What::ListTrash(_)
                     | What::RestoreVolume(_)
             )
         };
@@ -362,6 +363,7 @@ fn audit_entry(what: What) -> Option<(&'static str, String)> {
         | What::ImportVolume(_)
         | What::BackUpVolume(_)
         | What::ListBackups(_)
+        | What::ListTrash(_)
         | What::RestoreVolume(_)
         | What::Build(_) => None,
     }

@@ -8,7 +8,7 @@ use swarm_manager_core::api::{
 };
 use swarm_manager_core::api::{NodeHealth, ReportFreshness};
 use swarm_manager_core::orchestrator::StatusReason;
-use swarm_model::{DataOwner, Image, NodeCheck};
+use swarm_model::{DataOwner, Image, NodeCheck, TrashTerms};
 use swarm_proto::convert::WireField;
 use swarm_proto::v1;
 use swarm_proto::v1::watch_event::Event;
@@ -41,6 +41,10 @@ pub fn wire_cluster(view: &ClusterView) -> v1::Cluster {
         bind_paths: cluster.bind_paths.clone(),
         docker_settings: Some((&cluster.docker_settings).into()),
         health_port: cluster.health_port.into(),
+        trash_retention_ms: u64::try_from(
+            cluster.trash_retention.unwrap_or(TrashTerms::DEFAULT_RETENTION).as_millis(),
+        )
+        .unwrap_or(u64::MAX),
         alert_webhook_origin: cluster.alert_webhook.as_ref().map(webhook::origin).unwrap_or_default(),
         proxy_options: Some((&cluster.proxy.options).into()),
         proxy_constraints: cluster.proxy.constraints.iter().map(ToString::to_string).collect(),
@@ -159,6 +163,8 @@ pub fn wire_volume(view: &VolumeView) -> v1::Volume {
             at: it.at.as_micros(),
         }),
         directory: volume.current_host_path().map(Into::into),
+        was_only_read: !volume.unmounts.is_empty() && volume.unmounts.iter().all(|it| it.mount.read_only),
+        directory_since: volume.host_path_since.map_or(0, |at| at.as_micros()),
         driver_options: volume.driver_options.clone(),
     }
 }

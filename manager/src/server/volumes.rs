@@ -8,7 +8,7 @@ use swarm_manager_core::api::{
     MoveVolume, PlanFallbackFiles, PlanRestore, RecordBackup, RemoveCopy, RemoveVolume, SetBackups,
     SetFallbackFiles, SetVolumeHostPath, UpdateVolume,
 };
-use swarm_model::{BackupSchedule, VolumeScope, VolumeSpec};
+use swarm_model::{BackupSchedule, UndoOptions, VolumeScope, VolumeSpec};
 use swarm_proto::convert::WireField;
 use swarm_proto::v1;
 use swarm_proto::v1::volumes_server::Volumes;
@@ -47,7 +47,7 @@ impl Volumes for Operations {
 
     async fn remove(&self, request: Request<v1::RemoveVolumeRequest>) -> Reply<v1::RemoveVolumeResponse> {
         let (by, request) = split_principal(request)?;
-        self.command(by, RemoveVolume(request.name)).await?;
+        self.command(by, RemoveVolume { name: request.name, undo: undo_options(request.undo)? }).await?;
         Ok(Response::new(v1::RemoveVolumeResponse {}))
     }
 
@@ -150,8 +150,10 @@ impl Volumes for Operations {
     }
 
     async fn remove_copy(&self, request: Request<v1::RemoveCopyRequest>) -> Reply<v1::Volume> {
-        let (by, v1::RemoveCopyRequest { name, node }) = split_principal(request)?;
-        Ok(Response::new(views::wire_volume(&self.command(by, RemoveCopy { volume: name, node }).await?)))
+        let (by, v1::RemoveCopyRequest { name, node, undo }) = split_principal(request)?;
+        Ok(Response::new(views::wire_volume(
+            &self.command(by, RemoveCopy { volume: name, node, undo: undo_options(undo)? }).await?,
+        )))
     }
 
     async fn r#move(&self, request: Request<v1::MoveVolumeRequest>) -> Reply<v1::Volume> {
@@ -178,4 +180,8 @@ pub(super) fn volume_spec(request: v1::CreateVolumeRequest) -> Result<VolumeSpec
     }
     let directory = directory.map(TryInto::try_into).transpose().map_err(from_convert_error)?;
     Ok(VolumeSpec { name, labels, scope, warm_copies, host_path: directory })
+}
+
+pub(super) fn undo_options(undo: Option<v1::UndoOptions>) -> Result<UndoOptions, Status> {
+    undo.unwrap_or_default().try_into().map_err(from_convert_error)
 }

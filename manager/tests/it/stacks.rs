@@ -70,7 +70,7 @@ async fn a_stack_is_deployed_changed_and_removed() {
     let name = "shop".to_owned();
     let listed = stacks.list(v1::ListStacksRequest {}).await.unwrap().into_inner().stacks;
     assert_eq!((listed.len(), listed[0].state()), (1, v1::stack::State::Deploying));
-    stacks.remove(v1::RemoveStackRequest { name: name.clone(), volumes: false }).await.unwrap();
+    stacks.remove(v1::RemoveStackRequest { name: name.clone(), volumes: false, undo: None }).await.unwrap();
     eventually(|| async {
         let gone = stacks.clone().get(v1::GetStackRequest { name: name.clone() }).await;
         gone.err().filter(|error| error.code() == Code::NotFound)

@@ -51,6 +51,9 @@ pub struct Cluster {
     /// The HTTP port on which each node reports to load balancers which published ports it serves. 0 disables it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub health_port: u16,
+    /// How long nodes keep removed data. `None` means [`crate::TrashTerms::DEFAULT_RETENTION`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trash_retention: Option<Duration>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub data_port: DataPort,
     /// Nodes must replace tunnel keys that are older than this time. With `None`, they rotate on their own schedule.

@@ -49,6 +49,7 @@ mod placement;
 mod policy;
 mod port;
 mod preview;
+mod project_record;
 mod readiness;
 mod resources;
 mod route;
@@ -67,6 +68,7 @@ mod template;
 pub mod terminal_text;
 mod time;
 mod traffic;
+mod trash;
 pub mod units;
 mod unmount;
 mod validate;
@@ -138,6 +140,7 @@ pub use port::{
     PortRange, PortSpec, Protocol, SessionAffinity, TrafficPolicy,
 };
 pub use preview::Preview;
+pub use project_record::{PathRecord, PathStorage, ProjectRecord};
 pub use readiness::{PortStatus, ReadinessPolicy, WaivablePorts};
 pub use resources::{Limits, Resources, format_size};
 pub use route::{
@@ -162,6 +165,7 @@ pub use task_state::{DesiredState, StateOwner, TaskState};
 pub use template::{Template, TemplateContext, TemplateError, TemplateLookup};
 pub use time::Timestamp;
 pub use traffic::{RequestStats, RouteTraffic};
+pub use trash::{DataRules, ProtectedPath, TrashAccess, TrashCause, TrashMetadata, TrashTerms, UndoOptions};
 pub use unmount::{RemovedBinds, Unmount};
 pub use validate::{RouteError, check_docker_as_sent};
 pub use volume::{

@@ -24,10 +24,12 @@ pub enum NodeCheck {
     Logs,
     /// The HTTP proxy responds, if the node runs one.
     Proxy,
+    /// The directories that running tasks have mounted are still at their paths.
+    Data,
 }
 
 impl NodeCheck {
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::Runtime,
         Self::Network,
         Self::Tunnel,
@@ -38,6 +40,7 @@ impl NodeCheck {
         Self::Raft,
         Self::Logs,
         Self::Proxy,
+        Self::Data,
     ];
 }
 

@@ -123,6 +123,9 @@ pub struct Service {
     /// The spec that the last update replaced, if that update created no revision, e.g. because it only scaled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaced_spec: Option<Arc<ServiceSpec>>,
+    /// Whether no container of this service has started yet, so that its slots have written no data.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unwritten: bool,
     /// `None` if the service has never slept. It is not a part of the spec, so sleeping changes no version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sleep_state: Option<SleepState>,

@@ -166,6 +166,8 @@ pub struct VolumeOrders {
     /// The volumes to delete, each with its owner's epoch, which the node returns in its confirmation. No task on the
     /// node mounts them any more.
     pub deletions: BTreeMap<String, u64>,
+    /// The deletions whose data goes to the trash.
+    pub trash: BTreeMap<String, crate::TrashMetadata>,
 }
 
 /// Identifies an operator's stream (e.g. `exec`), and the manager that waits for the agent to connect it.
@@ -181,6 +183,8 @@ pub struct TaskStreamCall {
     pub is_read_only: bool,
     /// Set if the stream is about a volume that is a host path on this node.
     pub source: Option<crate::HostSource>,
+    /// Set if the stream may replace data or use the trash.
+    pub rules: Option<Box<crate::DataRules>>,
 }
 
 /// A request to check whether a host is alive.

@@ -52,6 +52,8 @@ pub struct StackRevision {
     /// For each service whose spec an earlier release derived from its Compose file, the state format of that release.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub client_formats: BTreeMap<String, u32>,
+    #[serde(default, skip_serializing_if = "crate::ProjectRecord::is_empty")]
+    pub project: crate::ProjectRecord,
 }
 
 impl StackRevision {

@@ -62,6 +62,15 @@ pub struct Volume {
     /// The options of Docker's `local` driver. A volume with options has no data: see [`crate::LocalVolume`].
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub driver_options: BTreeMap<String, String>,
+    /// The time at which `host_path` was set, if that was in state format 15 or later.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host_path_since: Option<Timestamp>,
+    /// The nodes that must move their copy to the trash instead of deleting it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub pending_trash: BTreeMap<NodeId, crate::TrashTerms>,
+    /// Whether the volume has an owner only because of tasks whose containers never started.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unwritten: bool,
 }
 
 fn is_zero(number: &u32) -> bool {
@@ -121,6 +130,9 @@ impl Volume {
             host_path: None,
             fallback_files: None,
             driver_options: BTreeMap::new(),
+            host_path_since: None,
+            pending_trash: BTreeMap::new(),
+            is_unwritten: false,
         }
     }
 

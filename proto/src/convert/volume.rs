@@ -1,16 +1,24 @@
-//! Converts the host paths that back volumes, and the locations and schedules of volume backups.
+//! Converts the host paths that back volumes, the instructions for the trash, and the locations and schedules of volume backups.
 
 use std::time::Duration;
 
 use swarm_model as model;
 use swarm_model::{SpecError, Timestamp};
 
-use super::{ConvertError, WireField, required};
+use super::{ConvertError, WireField, invalid, required};
 use crate::v1 as wire;
 
 messages! {
     VolumeHostPath as VolumeDirectory { node as node_id, path, is_file }
     HostSource { path, is_file, beneath }
+    ProjectRecord { paths, files, is_from_ci }
+    PathRecord { storage, real_path }
+    UndoOptions { id: undo_id, purge }
+    TrashTerms { id, at, retention as retention_micros, stack, accounts }
+    TrashMetadata { terms, labels, scope, warm_copies, backups, is_old_copy }
+    TrashAccess { is_admin, account, stacks }
+    ProtectedPath { path, description }
+    DataRules { trash, protected_paths, access }
     BackupCommand { command, service }
     // Only the operator's settings are read. The managers record the results of the schedule's runs.
     BackupSchedule |it| {
@@ -42,6 +50,25 @@ messages! {
 
 enums! {
     VolumeScope: "volume scope" { Single, PerNode };
+    PathStorage: "storage of a project path" { Direct, Volume, Upload };
+    TrashCause: "cause of a trash entry" { Removal, Import, Restore, Undo, Convert, Upload };
+}
+
+fn undo_id(id: String) -> Result<Option<String>, ConvertError> {
+    if id.len() > model::TrashTerms::MAX_ID_BYTES || !id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
+        return Err(invalid("undo ID", &id));
+    }
+    Ok(Some(id).filter(|id| !id.is_empty()))
+}
+
+impl WireField<wire::DataRules> for Box<model::DataRules> {
+    fn from_wire(wire: wire::DataRules, _: &'static str) -> Result<Self, ConvertError> {
+        wire.try_into().map(Self::new)
+    }
+
+    fn to_wire(&self) -> wire::DataRules {
+        (&**self).into()
+    }
 }
 
 impl TryFrom<&wire::BackupPlace> for model::BackupLocation {

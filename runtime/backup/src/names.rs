@@ -61,7 +61,7 @@ impl Backup {
     }
 
     /// Parses a backup's file name; `None` if the file is not a backup.
-    fn from_file_name(file: &str, bytes: u64) -> Option<Self> {
+    pub fn from_file_name(file: &str, bytes: u64) -> Option<Self> {
         let plain = file.strip_suffix(ENCRYPTED_EXTENSION);
         let name = plain.unwrap_or(file).strip_suffix(FILE_EXTENSION)?;
         let time = name.strip_suffix(SCHEDULED_SUFFIX);

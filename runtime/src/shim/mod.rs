@@ -17,7 +17,7 @@ macro_rules! note {
 }
 
 mod abort_connections;
-mod bind_history;
+pub(crate) mod bind_history;
 mod client;
 pub(crate) mod control_protocol;
 mod fd_holder;

@@ -10,10 +10,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::{
-    AtFlags, CWD, Dir, FileType, Mode, OFlags, ResolveFlags, StatxAttributes, StatxFlags, mkdirat, openat,
-    statx,
-};
+use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags, StatxFlags, mkdirat, statx};
 use rustix::io::Errno;
 use rustix::mount::{OpenTreeFlags, open_tree};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
@@ -39,9 +36,11 @@ const RESPONSE_DIRECTORY: &[u8] = b"d";
 const RESPONSE_FILE: &[u8] = b"f";
 /// The response for a directory that is a mount point on the host.
 const RESPONSE_MOUNT_POINT: &[u8] = b"m";
+/// The response for another directory that is not on the root file system.
+const RESPONSE_OFF_ROOT: &[u8] = b"o";
 /// The response if the source or one of its parents existed before and is now missing.
 const RESPONSE_VANISHED: &[u8] = b"v";
-/// The response if the source was a mount point before and is now an empty directory.
+/// The response if the source was on a disk that is not mounted now.
 const RESPONSE_UNMOUNTED: &[u8] = b"u";
 
 #[derive(Debug, Clone, Copy)]
@@ -146,8 +145,8 @@ fn open_and_respond(socket: &OwnedFd, bind: &Bind<'_>, rules: &PathRules<'_>) ->
 
 /// Returns the mount and its kind, or no mount and the response that explains why the source is gone.
 fn open_source(bind: &Bind<'_>, rules: &PathRules<'_>) -> io::Result<(Option<OwnedFd>, &'static [u8])> {
-    let (mount, is_mount_point) = if let Some(options) = bind.nfs_options {
-        (nfs::mount(&bind.source.to_string_lossy(), options)?, false)
+    let (mount, fact) = if let Some(options) = bind.nfs_options {
+        (nfs::mount(&bind.source.to_string_lossy(), options)?, PathFact::Existed)
     } else {
         let history = rules.policy_for(bind.source).filter(|(missing, _)| *missing == IfMissing::Create);
         let history = history.map(|(_, history)| history);
@@ -156,25 +155,25 @@ fn open_source(bind: &Bind<'_>, rules: &PathRules<'_>) -> io::Result<(Option<Own
             (found, _) => Some(found?),
         };
         let Some(found) = found else { return Ok((None, RESPONSE_VANISHED)) };
-        let attributes = statx(&found, "", AtFlags::EMPTY_PATH, StatxFlags::TYPE)?.stx_attributes;
-        let is_mount_point = attributes.contains(StatxAttributes::MOUNT_ROOT);
+        let fact = PathFact::of(&found)?;
         if let Some(history) = history
-            && !is_mount_point
-            && history.has_record(bind.source, PathFact::WasMountPoint)?
-            && is_empty_directory(&found)?
+            && history.is_unmounted(bind.source, &found)?
         {
             return Ok((None, RESPONSE_UNMOUNTED));
         }
         let mut flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
         flags.set(OpenTreeFlags::AT_RECURSIVE, bind.recursive);
-        (open_tree(found, "", flags | OpenTreeFlags::AT_EMPTY_PATH)?, is_mount_point)
+        (open_tree(found, "", flags | OpenTreeFlags::AT_EMPTY_PATH)?, fact)
     };
     // The root of a mount opens even if its server is down, so force a request to the server.
     let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
     let found = statx(&mount, "", flags, StatxFlags::TYPE | StatxFlags::MODE | StatxFlags::SIZE)?;
     let kind = match FileType::from_raw_mode(found.stx_mode.into()) {
-        FileType::Directory if is_mount_point => RESPONSE_MOUNT_POINT,
-        FileType::Directory => RESPONSE_DIRECTORY,
+        FileType::Directory => match fact {
+            PathFact::Existed => RESPONSE_DIRECTORY,
+            PathFact::WasMountPoint => RESPONSE_MOUNT_POINT,
+            PathFact::WasOffRoot => RESPONSE_OFF_ROOT,
+        },
         _ => RESPONSE_FILE,
     };
     Ok((Some(mount), kind))
@@ -214,19 +213,6 @@ fn create_source(source: &Path, shared: &[PathBuf], history: &BindHistory) -> io
     Ok(Some(parent))
 }
 
-fn is_empty_directory(found: &OwnedFd) -> io::Result<bool> {
-    let directory = match openat(found, ".", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty()) {
-        Err(Errno::NOTDIR) => return Ok(false),
-        opened => opened?,
-    };
-    for entry in Dir::new(directory)? {
-        if !matches!(entry?.file_name().to_bytes(), b"." | b"..") {
-            return Ok(false);
-        }
-    }
-    Ok(true)
-}
-
 /// Waits for the `opener` child process to send the opened source of `bind`.
 fn receive_source(
     socket: &OwnedFd,
@@ -245,16 +231,18 @@ fn receive_source(
     }
     let mut response = [0; MAX_RESPONSE_BYTES];
     let Packet { length, files, .. } = fd_passing::receive(socket, &mut response).map_err(failed)?;
-    let kind = match &response[..length] {
-        RESPONSE_DIRECTORY | RESPONSE_MOUNT_POINT => FileType::Directory,
-        RESPONSE_FILE => FileType::RegularFile,
+    let (kind, fact) = match &response[..length] {
+        RESPONSE_DIRECTORY => (FileType::Directory, PathFact::Existed),
+        RESPONSE_MOUNT_POINT => (FileType::Directory, PathFact::WasMountPoint),
+        RESPONSE_OFF_ROOT => (FileType::Directory, PathFact::WasOffRoot),
+        RESPONSE_FILE => (FileType::RegularFile, PathFact::Existed),
         rejection => {
             let reason = explain_rejection(rejection, source);
             return Err(Failure::Source { path: source.to_owned(), target: target.to_owned(), reason });
         }
     };
     if let Some((_, history)) = rules.policy_for(source) {
-        let recorded = history.record(source, &response[..length] == RESPONSE_MOUNT_POINT);
+        let recorded = history.record(source, fact);
         recorded
             .map_err(|error| Failure::setup("save this node's list of bind-mounted host paths", &error))?;
     }
@@ -271,7 +259,7 @@ fn explain_rejection(rejection: &[u8], source: &Path) -> String {
              node: mkdir -p '{quoted}'"
         ),
         RESPONSE_UNMOUNTED => format!(
-            "is empty, but a file system was mounted there before. Mount it again. To start without it, run on this node: \
+            "has no data, but a file system was mounted there before. Mount it again. To start without it, run on this node: \
              touch '{quoted}/.keep'"
         ),
         reason => String::from_utf8_lossy(reason).into_owned(),

@@ -49,3 +49,6 @@ mod hashes;
 mod memory_budget;
 pub use memory_budget::MemoryBudget;
 mod trace;
+
+/// The name prefix of a directory with removed data. On a volume's own disk it is inside the volume, and is never copied.
+pub const TRASH_PREFIX: &str = ".swarm-trash-";

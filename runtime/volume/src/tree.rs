@@ -134,7 +134,7 @@ fn read_directory(
     for entry in Dir::read_from(&directory)? {
         let entry = entry?;
         let name = entry.file_name().to_bytes();
-        if matches!(name, b"." | b"..") {
+        if matches!(name, b"." | b"..") || name.starts_with(crate::TRASH_PREFIX.as_bytes()) {
             continue;
         }
         let stat = statat(&directory, entry.file_name(), AtFlags::SYMLINK_NOFOLLOW);

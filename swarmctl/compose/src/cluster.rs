@@ -23,6 +23,7 @@ mod routes;
 mod service;
 mod shared_objects;
 mod single_container;
+mod storage;
 mod volumes_from;
 mod x_swarm;
 
@@ -32,6 +33,7 @@ pub use local_files::is_upload_name;
 pub use preview::short_image_name;
 pub use reference_page::reference_page;
 pub use shared_objects::SECRET_COMMAND_LABEL;
+pub use storage::stated_storage;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -67,6 +69,10 @@ pub struct Stack {
     pub preview_images: BTreeMap<String, String>,
     /// Each service's `volumes_from` data for [`Self::resolve_volumes`], by its name in the Compose files.
     mount_sources: BTreeMap<String, MountSources>,
+    /// Where each project path is stored. The caller decides that.
+    pub project: swarm_model::ProjectRecord,
+    /// The result of [`stated_storage`].
+    pub stated_storage: BTreeMap<String, swarm_model::PathStorage>,
 }
 
 #[derive(Debug, Clone)]
@@ -233,7 +239,8 @@ impl Stack {
     pub fn new(project: &Project, context: &dyn TranslationContext) -> Result<Self, Error> {
         let inactive_services =
             project.disabled_services.keys().map(|name| format!("{}_{name}", project.project_name)).collect();
-        let mut stack = Self { inactive_services, ..Self::default() };
+        let mut stack =
+            Self { inactive_services, stated_storage: stated_storage(project)?, ..Self::default() };
         stack.notes.extend(project.misplaced_options.iter().map(|option| Note {
             position: option.position.clone(),
             key: option.key.clone(),

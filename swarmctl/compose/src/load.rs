@@ -316,6 +316,11 @@ fn import(map: &mut Map, mut included: Node, include: &Node) -> Result<(), Error
         let error = error.advice("move it to the including file, or under each volume");
         return Err(error.under_key("backup").under_key("x-swarm"));
     }
+    if let Some(storage) = included.get("x-swarm").and_then(|it| it.get("storage")) {
+        let error =
+            storage.error("is not supported in an included file").advice("move it to the including file");
+        return Err(error.under_key("storage").under_key("x-swarm"));
+    }
     for kind in IMPORTED_SECTIONS {
         let Some(Value::Map(found)) =
             included.map_mut().and_then(|map| map.remove(kind)).map(|node| node.value)

@@ -28,7 +28,7 @@ const GENERIC_ROUTE_KEYS: [&str; 2] = ["protocol", "timeout"];
 const EXTENSION_KEY: &str = "x-swarm";
 /// The only option of a volume's `x-swarm`.
 const BACKUP_OPTION: &str = "backup";
-const TOP_LEVEL_OPTIONS: [&str; 2] = [BACKUP_OPTION, "preview"];
+const TOP_LEVEL_OPTIONS: [&str; 3] = [BACKUP_OPTION, "preview", "storage"];
 pub const BACKUP_ADVICE: &str = "write `x-swarm: {backup: …}` directly under a volume, or at the top level";
 /// The maximum edit distance between a misspelling and [`EXTENSION_KEY`].
 const MAX_TYPOS: usize = 2;

@@ -201,6 +201,9 @@ pub enum ClusterCommand {
         /// HTTP port on every node for load balancer health checks, e.g. GET /80 returns 200 if the node can serve published port 80, else 503; 0 disables it
         #[arg(long, value_name = "PORT")]
         health_port: Option<u16>,
+        /// How long nodes keep removed or replaced volume data for volume undo; 0 turns that off [default: 24h]
+        #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
+        trash_retention: Option<Duration>,
         /// URL to which the leader posts new and resolved problems; "none" disables the webhook
         #[arg(long, value_name = "URL", value_parser = clap::builder::NonEmptyStringValueParser::new())]
         alert_webhook: Option<String>,

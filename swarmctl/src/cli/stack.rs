@@ -104,11 +104,14 @@ pub enum StackCommand {
     Rm {
         #[arg(required = true)]
         names: Vec<String>,
-        /// Also delete the volumes and their data, except volumes created from project directories such as ./data
+        /// Also remove the volumes and move their data to the trash, except volumes created from project directories such as ./data
         #[arg(short = 'v', long)]
         volumes: bool,
         #[command(flatten)]
         wait: WaitArgs,
+        /// Delete the volumes' data at once, instead of keeping it for volume undo
+        #[arg(long, requires = "volumes")]
+        purge: bool,
     },
     /// Print the merged Compose files with variables expanded; needs no cluster
     #[command(after_help = EXAMPLE)]
@@ -182,7 +185,7 @@ pub struct UpOptions {
 pub struct DownArgs {
     #[command(flatten)]
     pub project: ProjectArgs,
-    /// Also delete the volumes and their data, except volumes created from project directories such as ./data
+    /// Also remove the volumes and move their data to the trash, except volumes created from project directories such as ./data
     #[arg(short = 'v', long)]
     pub volumes: bool,
     /// Accepted for Compose compatibility; all services of the stack are always removed
@@ -192,6 +195,9 @@ pub struct DownArgs {
     pub stop: StopTimeout,
     #[command(flatten)]
     pub wait: WaitArgs,
+    /// Delete the volumes' data at once, instead of keeping it for volume undo
+    #[arg(long, requires = "volumes")]
+    pub purge: bool,
 }
 
 /// What the cluster is to run: the files, and what is asked for beside them.
@@ -215,9 +221,9 @@ pub struct StackSpecArgs {
     /// Let services stop mounting this volume, although that leaves a path without its data; the volume is kept
     #[arg(long, value_name = "VOLUME")]
     pub unmount_volume: Vec<String>,
-    /// How services get relative bind sources such as ./data
-    #[arg(long, value_enum, env = ProjectFiles::ENV_VAR, default_value_t, value_name = "MODE")]
-    pub project_files: ProjectFiles,
+    /// How services get relative bind sources such as ./data [default: auto; if CI is set, a new stack's writable directories become volumes]
+    #[arg(long, value_enum, env = ProjectFiles::ENV_VAR, value_name = "MODE")]
+    pub project_files: Option<ProjectFiles>,
     /// If an uploaded directory was replaced locally, keep the data in its volume and copy only the edited files
     #[arg(long)]
     pub merge_local_files: bool,
@@ -257,9 +263,10 @@ impl ProjectFiles {
     const ENV_VAR: &str = "SWARMCTL_PROJECT_FILES";
 
     /// Reads the mode from the environment, for commands without `--project-files`.
-    pub fn from_environment() -> Result<Self, String> {
-        let value = std::env::var(Self::ENV_VAR).unwrap_or_else(|_| "auto".to_owned());
+    pub fn from_environment() -> Result<Option<Self>, String> {
+        let Ok(value) = std::env::var(Self::ENV_VAR) else { return Ok(None) };
         clap::ValueEnum::from_str(&value, false)
+            .map(Some)
             .map_err(|_| format!("invalid {}={value:?}: use auto, direct or upload", Self::ENV_VAR))
     }
 }
@@ -408,4 +415,7 @@ pub struct StackRestoreArgs {
     /// Time limit for the services to stop, and to start again
     #[arg(long, value_parser = parse::duration, value_name = "DURATION", default_value = "10m")]
     pub timeout: std::time::Duration,
+    /// Delete the previous data at once, instead of keeping it for volume undo
+    #[arg(long)]
+    pub purge: bool,
 }

@@ -53,7 +53,7 @@ pub enum VolumeCommand {
         #[arg(short, long)]
         format: Option<Format>,
     },
-    /// Remove volumes and delete their data
+    /// Remove volumes, and move their data to the trash
     #[command(visible_alias = "remove")]
     Rm {
         #[arg(required = true)]
@@ -64,6 +64,9 @@ pub enum VolumeCommand {
         /// Delete only the old copy that a relocation, failover or restore left on this node
         #[arg(long)]
         node: Option<String>,
+        /// Delete the data at once, instead of keeping it for volume undo
+        #[arg(long)]
+        purge: bool,
     },
     /// Write the contents of a volume to stdout as a tar archive
     Export {
@@ -83,6 +86,9 @@ pub enum VolumeCommand {
         /// Overwrite a volume that is not empty
         #[arg(short, long)]
         force: bool,
+        /// Delete the previous data at once, instead of keeping it for volume undo
+        #[arg(long)]
+        purge: bool,
     },
     /// Back up a volume now, and on a schedule with --every
     ///
@@ -137,8 +143,56 @@ pub enum VolumeCommand {
         #[arg(long, conflicts_with = "force")]
         adopt: bool,
     },
-    /// List the volumes that no service uses; with --all, remove them and delete their data
+    /// List the volumes that no service uses; with --all, remove them and delete their data at once
     Prune(PruneArgs),
+    /// List the removed or replaced data that volume undo can bring back
+    Trash(TrashArgs),
+    /// Bring back the data that down -v, volume rm, a restore, an import or an earlier undo removed
+    ///
+    /// A removed volume is created again. If the volume exists, its services are stopped meanwhile, and its present data goes to the trash.
+    Undo(UndoArgs),
+}
+
+#[derive(Debug, Default, Args)]
+pub struct TrashSelection {
+    /// Only these volumes
+    pub volumes: Vec<String>,
+    /// Only the volumes of this stack
+    #[arg(long)]
+    pub stack: Option<String>,
+    /// Only the data that the command with this ID removed
+    #[arg(long)]
+    pub id: Option<String>,
+    /// Only the data on this node
+    #[arg(long)]
+    pub node: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub struct TrashArgs {
+    #[command(flatten)]
+    pub selection: TrashSelection,
+    /// Delete the listed data now
+    #[arg(long)]
+    pub purge: bool,
+    /// Do not prompt for confirmation
+    #[arg(short, long, visible_alias = "yes", requires = "purge")]
+    pub force: bool,
+    #[command(flatten)]
+    pub format: FormatArgs,
+}
+
+#[derive(Debug, Args)]
+#[command(group = clap::ArgGroup::new("data").args(["volumes", "stack", "id"]).required(true).multiple(true))]
+pub struct UndoArgs {
+    #[command(flatten)]
+    pub selection: TrashSelection,
+    /// Recover the data into a new volume with this name, and leave the original as it is
+    #[arg(long = "as", value_name = "NEW")]
+    pub new_name: Option<String>,
+    /// Time limit for the services to stop, and again for their start
+    #[arg(long, value_parser = parse::duration, value_name = "DURATION", default_value = "10m")]
+    pub timeout: Duration,
 }
 
 const BACKUP_EXAMPLES: &str = "Examples:
@@ -225,6 +279,9 @@ pub struct VolumeRestoreArgs {
     /// Do not prompt for confirmation before abandoning data on a lost node
     #[arg(short, long)]
     pub yes: bool,
+    /// Delete the previous data at once, instead of keeping it for volume undo
+    #[arg(long)]
+    pub purge: bool,
 }
 
 /// Of an S3-compatible store.

@@ -24,6 +24,7 @@ pub async fn run(client: &Client, command: ClusterCommand) -> Result<()> {
             bind_path_add,
             bind_path_rm,
             health_port,
+            trash_retention,
             alert_webhook,
             alert_format,
             privileges,
@@ -36,6 +37,7 @@ pub async fn run(client: &Client, command: ClusterCommand) -> Result<()> {
             proxy_settings::update(client, *proxy).await?;
             route::set_acme(client, acme).await?;
             set_health_port(client, health_port).await?;
+            super::volume::trash::set_retention(client, trash_retention).await?;
             if renew_network_keys {
                 client.clusters().renew_tunnel_keys(v1::RenewTunnelKeysRequest {}).await?;
             }
@@ -369,6 +371,7 @@ async fn cluster_fields(client: &Client, with_id: bool) -> Result<Fields> {
             "HealthPort",
             if cluster.health_port == 0 { "none".to_owned() } else { cluster.health_port.to_string() },
         ),
+        ("TrashRetention", super::volume::backup::format_duration(cluster.trash_retention_ms)),
         ("AlertWebhook", webhook),
         ("AlertFormat", alert_format.name().to_owned()),
         ("RaftTerm", cluster.raft_term.to_string()),

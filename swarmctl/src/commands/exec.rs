@@ -159,7 +159,7 @@ async fn run_session(
                     | TaskReply::Build(_)
                     | TaskReply::BackupProgress(_)
                     | TaskReply::Backup(_)
-                    | TaskReply::Networks(_),
+                    | TaskReply::Networks(_) | TaskReply::TrashEntry(_) | TaskReply::TrashReceipt(_),
                 )
                 | None => return Err(disconnected_error()),
             },

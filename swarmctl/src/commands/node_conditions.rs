@@ -12,6 +12,7 @@ pub fn check_name(check: NodeCheck) -> &'static str {
         NodeCheck::Tunnel => "tunnel",
         NodeCheck::Disk => "disk",
         NodeCheck::Mounts => "mounts",
+        NodeCheck::Data => "data",
         NodeCheck::Ports => "ports",
         NodeCheck::Clock => "clock",
         NodeCheck::Raft => "raft",

@@ -1,5 +1,6 @@
 //! `up`, `down` and `stack`: manage an application from Compose files as one cluster object.
 
+mod colocated_members;
 pub mod compose;
 mod deploy;
 mod deploy_request;
@@ -97,9 +98,9 @@ pub async fn run(client: &Client, command: StackCommand) -> Result<ExitCode> {
             return list_rollback_remove::roll_back(client, name, to.unwrap_or(0), dry_run, &wait).await;
         }
         StackCommand::Restore(args) => super::stack_restore::run(client, &args).await?,
-        StackCommand::Rm { names, volumes, wait } => {
+        StackCommand::Rm { names, volumes, purge, wait } => {
             for_each_name(&names, async |name| {
-                list_rollback_remove::remove(client, name, volumes, &wait).await
+                list_rollback_remove::remove(client, name, volumes, purge, &wait).await
             })
             .await?;
         }

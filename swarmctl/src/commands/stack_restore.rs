@@ -2,11 +2,16 @@
 
 mod volumes;
 
-use swarm_proto::v1;
+use std::collections::BTreeSet;
 
+use swarm_proto::v1;
+use swarm_proto::v1::begin_task_stream::What;
+
+use super::exec::copy;
 use super::recovery::confirm;
 use super::stop_and_start::one_shot::RunOutcome;
 use super::volume::backup::{self, instants};
+use super::volume::trash;
 use super::{stop_and_start, time_flag};
 use crate::cli::{StackRestoreArgs, WaitArgs};
 use crate::client::Client;
@@ -20,6 +25,7 @@ struct Step {
     backup: v1::Backup,
     /// The volume's schedule, if it waits for an operator's decision because the volume started empty.
     held_schedule: Option<v1::BackupSchedule>,
+    host_path: Option<String>,
 }
 
 pub async fn run(client: &Client, args: &StackRestoreArgs) -> Result<()> {
@@ -31,20 +37,20 @@ pub async fn run(client: &Client, args: &StackRestoreArgs) -> Result<()> {
         volumes: backup::all_volumes(client).await?,
     };
     let steps = plan(client, args, &inventory, source).await?;
-    let running = services_to_stop(client, &services, &steps).await?;
-    println!("The data of these volumes of stack {target} will be replaced:");
-    for Step { request, backup, .. } in &steps {
-        println!(
-            "  {}  from backup {} of {} ({})",
-            request.name,
-            backup.name,
-            request.of,
-            time_ago(backup.at)
-        );
+    if steps.is_empty() {
+        return Err(Failure::failed(format!(
+            "no backups of stack {source} were found for stack {}",
+            args.name
+        ))
+        .hint("check the name of the stack, or give the backups' location with --from PLACE"));
     }
-    if !running.is_empty() {
-        println!("These services will be stopped meanwhile: {}", running.join(", "));
-    }
+
+    let is_user =
+        |spec: &&v1::ServiceSpec| steps.iter().any(|step| volumes::mounts_volume(spec, &step.request.name));
+    let running =
+        services_to_stop(client, &inventory.specs.iter().filter(is_user).map(|it| &it.name).collect())
+            .await?;
+    print_plan(target, &steps, &running);
     for Step { request, .. } in &steps {
         backup::check_restorable(client, request).await.map_err(|failure| {
             failure.with_subject(&format!("nothing was changed; cannot restore volume {}", request.name))
@@ -70,7 +76,9 @@ pub async fn run(client: &Client, args: &StackRestoreArgs) -> Result<()> {
             "the services stay stopped, so that none runs on mixed data. Fix the cause and {advice}"
         ))
     })?;
-    resume_schedules(client, steps).await;
+    for Step { request, held_schedule, .. } in steps {
+        resume_schedule(client, &request.name, held_schedule).await;
+    }
     if !running.is_empty() {
         eprintln!("Starting the services.");
         let started = stop_and_start::start(client, &running, &wait).await;
@@ -80,6 +88,22 @@ pub async fn run(client: &Client, args: &StackRestoreArgs) -> Result<()> {
     }
     println!("stack {target} was restored from the backups of stack {source}");
     Ok(())
+}
+
+fn print_plan(target: &str, steps: &[Step], running: &[String]) {
+    println!("The data of these volumes of stack {target} will be replaced:");
+    for Step { request, backup, .. } in steps {
+        println!(
+            "  {}  from backup {} of {} ({})",
+            request.name,
+            backup.name,
+            request.of,
+            time_ago(backup.at)
+        );
+    }
+    if !running.is_empty() {
+        println!("These services will be stopped meanwhile: {}", running.join(", "));
+    }
 }
 
 /// Chooses a backup for each volume, and prints the reason for each volume that keeps its data.
@@ -135,20 +159,19 @@ async fn plan(
                 backup: backup.name.clone(),
                 replace: true,
                 identity: identity.clone(),
+                undo: trash::undo_options(args.purge),
                 ..Default::default()
             };
             let held_schedule = pair.target.backups.clone().filter(|it| it.is_paused || it.made_at == 0);
-            steps.push(Step { request, backup, held_schedule });
+            steps.push(Step {
+                request,
+                backup,
+                held_schedule,
+                host_path: pair.target.directory.as_ref().map(|it| it.path.clone()),
+            });
         }
     }
-    if steps.is_empty() {
-        return Err(Failure::failed(format!(
-            "no backups of stack {source} were found for stack {}",
-            args.name
-        ))
-        .hint("check the name of the stack, or give the backups' location with --from PLACE"));
-    }
-    Ok(steps)
+    check_host_paths(client, steps, args.allow_partial).await
 }
 
 /// Warns about volumes without a backup. Fails if they are mounted together with `restored`.
@@ -235,14 +258,14 @@ async fn find_backups(
     Ok((is_expected || !backups.is_empty()).then(|| (place.clone(), backups)))
 }
 
-/// Returns the services that may run a task on one of the volumes.
-async fn services_to_stop(client: &Client, services: &[v1::Service], steps: &[Step]) -> Result<Vec<String>> {
+/// Returns those of the services `users` that may run a task.
+pub async fn services_to_stop(client: &Client, users: &BTreeSet<&String>) -> Result<Vec<String>> {
     let mut names = Vec::new();
-    for service in services {
-        let Some(spec) = service.spec.as_ref().filter(|spec| !spec.stopped) else { continue };
-        if !steps.iter().any(|step| volumes::mounts_volume(spec, &step.request.name)) {
+    for service in &client.services().list(v1::ListServicesRequest {}).await?.into_inner().services {
+        let Some(spec) = service.spec.as_ref().filter(|spec| !spec.stopped && users.contains(&spec.name))
+        else {
             continue;
-        }
+        };
         // Starting a service that has completed, e.g. a migration, would run it again.
         let tasks = stop_and_start::tasks_of(client, service).await?;
         if spec.schedule.is_none() && RunOutcome::from_tasks(service, &tasks) == RunOutcome::Completed {
@@ -263,12 +286,46 @@ async fn restore_volumes(client: &Client, steps: &[Step]) -> Result<()> {
     Ok(())
 }
 
-/// Sets the held schedules again, because their volumes now have the data that is worth a backup.
-async fn resume_schedules(client: &Client, steps: Vec<Step>) {
-    for Step { request, held_schedule, .. } in steps.into_iter().filter(|step| step.held_schedule.is_some()) {
-        let resume = v1::SetBackupsRequest { name: request.name.clone(), backups: held_schedule };
-        if let Err(status) = client.volumes().set_backups(resume).await {
-            eprintln!("warning: cannot resume the backups of volume {}: {}", request.name, status.message());
+/// Sets a schedule again, because its volume now has the data that is worth a backup.
+pub async fn resume_schedule(client: &Client, name: &str, backups: Option<v1::BackupSchedule>) {
+    if backups.is_some()
+        && let Err(status) =
+            client.volumes().set_backups(v1::SetBackupsRequest { name: name.to_owned(), backups }).await
+    {
+        eprintln!("warning: cannot resume the backups of volume {name}: {}", status.message());
+    }
+}
+
+/// Sorts the steps so that a directory is restored before the volumes inside it, and asks the nodes whether each host
+/// path may be replaced.
+async fn check_host_paths(client: &Client, mut steps: Vec<Step>, allow_partial: bool) -> Result<Vec<Step>> {
+    if !crate::older_managers::has_format(client, swarm_model::TrashTerms::FORMAT).await? {
+        return Ok(steps);
+    }
+    steps.sort_by(|one, other| other.host_path.cmp(&one.host_path));
+    let mut accepted: Vec<Step> = Vec::new();
+    for mut step in steps {
+        step.request.together = accepted.iter().map(|it| it.request.name.clone()).collect();
+        let v1::RestoreVolume { name, node, together, .. } = step.request.clone();
+        let check = What::ImportVolume(v1::ImportVolume {
+            name: name.clone(),
+            node,
+            together,
+            dry_run: true,
+            ..Default::default()
+        });
+        match if step.host_path.is_some() { copy::request(client, check).await.err() } else { None } {
+            None => accepted.push(step),
+            Some(failure) if allow_partial => {
+                eprintln!("warning: volume {name} keeps its data: {}", failure.to_one_line())
+            }
+            Some(failure) => {
+                return Err(failure
+                    .with_subject(&format!("cannot restore volume {name}"))
+                    .hint("nothing was changed; to restore the other volumes, add --allow-partial"));
+            }
         }
     }
+    accepted.sort_by(|one, other| one.host_path.cmp(&other.host_path));
+    Ok(accepted)
 }

@@ -1,15 +1,15 @@
-//! `volume create|update|ls|inspect|rm|prune|export|import|move|backup|backups|restore`.
+//! `volume create|update|ls|inspect|rm|prune|export|import|move|backup|backups|restore|trash|undo`.
 
 pub mod backup;
 mod convert;
 mod create_backup;
 pub mod drain;
 mod moving;
+mod remove;
 pub mod restore_lost;
+pub mod trash;
+mod undo;
 pub mod warm_copies;
-
-use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
 
 use swarm_docker::inspect::Object;
 use swarm_docker::to_docker;
@@ -17,16 +17,11 @@ use swarm_proto::v1;
 use tonic::Code;
 
 use super::exec::copy;
-use super::recovery::confirm;
 use super::{for_each_name, print_objects};
-use crate::cli::{ListArgs, PruneArgs, VolumeCommand};
+use crate::cli::{ListArgs, VolumeCommand};
 use crate::client::Client;
-use crate::failure::{Failure, Result};
+use crate::failure::Result;
 use crate::output::{ANY_VALUE, Row, filter, format_size, print, rfc3339, time_ago};
-
-/// How long `volume rm` waits for nodes to delete the data. Longer deletions continue in the background.
-const DELETION_TIMEOUT: Duration = Duration::from_secs(10);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub async fn run(client: &Client, command: VolumeCommand) -> Result<()> {
     match command {
@@ -43,19 +38,22 @@ pub async fn run(client: &Client, command: VolumeCommand) -> Result<()> {
         VolumeCommand::Inspect { volumes, format } => {
             print_objects(inspect_all(client, &volumes).await?, format.as_ref())
         }
-        VolumeCommand::Rm { volumes, force, node: Some(node) } => {
-            for_each_name(&volumes, async |name| remove_copy(client, name, &node, force).await).await
+        VolumeCommand::Rm { volumes, force, purge, node: Some(node) } => {
+            for_each_name(&volumes, async |name| remove::remove_copy(client, name, &node, force, purge).await)
+                .await
         }
-        VolumeCommand::Rm { volumes, force, node: None } => {
+        VolumeCommand::Rm { volumes, force, purge, node: None } => {
             let all = list_all(client).await?;
             for_each_name(&volumes, async |name| match all.iter().find(|volume| volume.name == name) {
-                Some(volume) => remove(client, volume).await,
+                Some(volume) => remove::remove(client, volume, purge).await,
                 None if force => Ok(()),
                 None => get(client, name).await.map(drop),
             })
             .await
         }
-        VolumeCommand::Prune(args) => prune(client, &args).await,
+        VolumeCommand::Prune(args) => remove::prune(client, &args).await,
+        VolumeCommand::Trash(args) => trash::run(client, &args).await,
+        VolumeCommand::Undo(args) => undo::run(client, &args).await,
         VolumeCommand::Move { names, node, detach, max_pause, max_rate, force, adopt } => {
             for_each_name(&names, async |name| {
                 let (name, node) = (name.to_owned(), node.clone());
@@ -74,12 +72,20 @@ pub async fn run(client: &Client, command: VolumeCommand) -> Result<()> {
         },
         VolumeCommand::Restore(args) => backup::restore(client, args).await,
         VolumeCommand::Export { name, node } => copy::export(client, name, node).await,
-        VolumeCommand::Import { name, file, node, force } => {
-            let archive = copy::open_archive(&name, file.as_deref())?;
+        VolumeCommand::Import { name, file, node, force, purge } => {
+            let mut archive = copy::open_archive(&name, file.as_deref())?;
             if find_existing(client, &name).await?.is_none() {
                 create(client, name.clone(), Vec::new(), false, 0).await?;
             }
-            copy::import(client, archive, name, node, force).await
+            let request = v1::ImportVolume {
+                name,
+                node,
+                replace: force,
+                undo: trash::undo_options(purge),
+                ..Default::default()
+            };
+            copy::import(client, request, move |mut out| std::io::copy(&mut archive, &mut out).map(drop))
+                .await
         }
     }
 }
@@ -311,102 +317,4 @@ pub(super) fn inspect_json(volume: &v1::Volume) -> serde_json::Value {
         .set("Backups", volume.backups.as_ref().map(backup::inspect_json))
         .set("MoveFailure", (!volume.move_failure.is_empty()).then_some(&volume.move_failure))
         .into()
-}
-
-/// Removes the volume, and waits until all ready nodes have deleted its data or [`DELETION_TIMEOUT`] expires.
-async fn remove(client: &Client, volume: &v1::Volume) -> Result<()> {
-    client.volumes().remove(v1::RemoveVolumeRequest { name: volume.name.clone() }).await?;
-    let deadline = Instant::now() + DELETION_TIMEOUT;
-    loop {
-        let remaining = match client.volumes().get(v1::GetVolumeRequest { name: volume.name.clone() }).await {
-            Err(status) if status.code() == Code::NotFound => Vec::new(),
-            response => response?.into_inner().copies,
-        };
-        if Instant::now() >= deadline
-            || remaining.iter().all(|copy| copy.node_state() != v1::NodeState::Ready)
-        {
-            println!("{}", volume.name);
-            if let Some(directory) = &volume.directory {
-                eprintln!("{} on {} was not deleted", directory.path, node_summary(volume));
-            }
-            for copy in &remaining {
-                let message = match copy.node_state() {
-                    v1::NodeState::Ready => "is still deleting the volume's data",
-                    v1::NodeState::Unknown | v1::NodeState::Down | v1::NodeState::Away => {
-                        "is unavailable and will delete the volume's data when it reconnects"
-                    }
-                };
-                eprintln!("{} {message}", hostname(copy));
-            }
-            return Ok(());
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-async fn remove_copy(client: &Client, name: &str, node: &str, force: bool) -> Result<()> {
-    crate::older_managers::require_format_13(client, "volume rm --node").await?;
-    let volume = get_any_volume(client, name).await?;
-    if volume.unregistered {
-        return Err(Failure::usage(format!(
-            "--node cannot be used with volume {name}: this volume can only be deleted from all nodes at once"
-        )));
-    }
-    if !force {
-        println!(
-            "The old copy on {node} may have data that the current volume lacks. The copies of {name} are:"
-        );
-        for copy in &volume.copies {
-            let role = if copy.node_id == volume.owner_id { "current" } else { "old" };
-            println!(
-                "  {}  {role}  {}",
-                hostname(copy),
-                copy.bytes.map_or_else(|| "size unknown".to_owned(), format_size)
-            );
-        }
-        confirm(false)?;
-    }
-    let request = v1::RemoveCopyRequest { name: name.to_owned(), node: node.to_owned() };
-    client.volumes().remove_copy(request).await?;
-    println!("{name}");
-    eprintln!("{node} will delete its old copy of the volume in the background, or when it reconnects");
-    Ok(())
-}
-
-async fn prune(client: &Client, args: &PruneArgs) -> Result<()> {
-    let all = list_registered(client).await?;
-    let mut volumes: BTreeMap<&str, &v1::Volume> =
-        all.iter().map(|volume| (volume.name.as_str(), volume)).collect();
-    let rows = filter(all.iter().map(volume_row).collect(), &args.filter, &[("label", "Labels", ANY_VALUE)])?;
-    let matching: Vec<String> = rows.iter().filter_map(|row| row.field_text("Name")).collect();
-    volumes.retain(|name, volume| {
-        volume.services.is_empty() && !volume.removed && matching.iter().any(|matching| matching == name)
-    });
-    if volumes.is_empty() {
-        println!("Every volume is used by a service.");
-        return Ok(());
-    }
-    if args.all {
-        println!("No service uses these volumes. Their data will be deleted:");
-    } else {
-        // Like Docker, `volume prune` deletes named volumes only with `--all`.
-        println!(
-            "Nothing was removed: named volumes require --all, and anonymous volumes are deleted \
-             with their tasks. Unused named volumes:"
-        );
-    }
-    for volume in volumes.values() {
-        let detail =
-            volume.directory.as_ref().map_or_else(|| total_size(volume), |it| format!("(keeps {})", it.path));
-        println!("  {}  {} {detail}", volume.name, node_summary(volume));
-    }
-    if !args.all {
-        println!("  next: to delete these volumes and their data, run swarmctl volume prune --all");
-        return Ok(());
-    }
-    confirm(args.force)?;
-    for volume in volumes.values() {
-        remove(client, volume).await?;
-    }
-    Ok(())
 }

@@ -360,7 +360,12 @@ impl World {
             return;
         };
         match rng.below(3) {
-            0 => self.send_command(AccessVolume { volume, node, access: VolumeAccessKind::Import }),
+            0 => self.send_command(AccessVolume {
+                volume,
+                node,
+                access: VolumeAccessKind::Import,
+                allows_readers: false,
+            }),
             1 => {
                 let scope = if rng.coin_flip() { VolumeScope::Single } else { VolumeScope::PerNode };
                 self.send_command(CreateVolume {
@@ -371,7 +376,7 @@ impl World {
                     driver_options: [].into(),
                 });
             }
-            _ => self.send_command(RemoveVolume(volume)),
+            _ => self.send_command(RemoveVolume::new(volume)),
         }
     }
 

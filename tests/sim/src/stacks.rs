@@ -30,7 +30,7 @@ impl World {
         }
         let (name, version) = (STACK_NAME.to_owned(), None);
         match self.stack_rng.below(8) {
-            0 => self.send_command(RemoveStack { name, remove_volumes: false }),
+            0 => self.send_command(RemoveStack { name, remove_volumes: None }),
             1 => {
                 let revisions: Vec<u64> = self
                     .committed

@@ -28,6 +28,7 @@ pub mod shop;
 pub mod start;
 pub mod store;
 pub mod submit;
+pub mod undo;
 pub mod up;
 pub mod volume;
 pub mod wake;

@@ -5,7 +5,7 @@ use swarm_runtime::allocator::Allocator;
 use swarm_tests::bench::{
     backup, balance, build, commit, dashboard, docker_api, exec, failover, fleet, idle, ingress, logs, moves,
     network, node_loss, overview, peer_distribution, preview, ready, scheduler, secret, shop, start, store,
-    submit, up, volume, wake,
+    submit, undo, up, volume, wake,
 };
 use tracing_subscriber::EnvFilter;
 
@@ -42,6 +42,8 @@ enum Benchmark {
     Exec(exec::Options),
     /// How long programs stop while the volume that they write to moves to another disk (root)
     Volume(volume::Options),
+    /// How long it takes to remove a volume and to undo that (root)
+    Undo(undo::Options),
     /// How long a service is away while its volume, or its PostgreSQL database, moves to another node (root)
     Move(moves::Options),
     /// Failed restores of databases that are backed up under write load; how long a backup pauses them (root)
@@ -111,6 +113,7 @@ fn main() -> anyhow::Result<()> {
         Benchmark::NodeLoss(options) => node_loss::run(options)?,
         Benchmark::Exec(options) => exec::run(options)?,
         Benchmark::Volume(options) => volume::run(options)?,
+        Benchmark::Undo(options) => undo::run(options)?,
         Benchmark::Move(options) => moves::run(options)?,
         Benchmark::Backup(options) => backup::run(options)?,
         Benchmark::Logs(options) => logs::run(options)?,

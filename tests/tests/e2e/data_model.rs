@@ -5,10 +5,13 @@
 
 mod api;
 mod project;
+mod site;
 mod steps;
+mod undo;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -39,18 +42,24 @@ fn random_steps_from_a_laptop_keep_the_data_visible() {
     run_seeds(ClientLocation::OnLaptop, 2);
 }
 
-fn run_seeds(client: ClientLocation, default_seed: u64) {
+/// Returns the seeds to run, and the number of steps for each.
+fn selection(default_seeds: Range<u64>, default_steps: usize) -> (Range<u64>, usize) {
     let number = |text: &str| text.parse::<u64>().expect("SWARM_DATA_SEEDS is N or FIRST..END");
     let seeds = match std::env::var("SWARM_DATA_SEEDS") {
         Ok(text) => match text.split_once("..") {
             Some((first, end)) => number(first)..number(end),
             None => number(&text)..number(&text) + 1,
         },
-        Err(_) => default_seed..default_seed + 1,
+        Err(_) => default_seeds,
     };
     assert!(!seeds.is_empty(), "SWARM_DATA_SEEDS selects no seed");
     let count = std::env::var("SWARM_DATA_STEPS");
-    let count = count.map_or(DEFAULT_STEPS, |text| text.parse().expect("SWARM_DATA_STEPS is a number"));
+    let count = count.map_or(default_steps, |text| text.parse().expect("SWARM_DATA_STEPS is a number"));
+    (seeds, count)
+}
+
+fn run_seeds(client: ClientLocation, default_seed: u64) {
+    let (seeds, count) = selection(default_seed..default_seed + 1, DEFAULT_STEPS);
     for seed in seeds {
         // The test runner shows this output if the test fails.
         println!("{client:?}: SWARM_DATA_SEEDS={seed} SWARM_DATA_STEPS={count}");

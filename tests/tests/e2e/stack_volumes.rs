@@ -1,6 +1,7 @@
 //! Data of Compose services: anonymous volumes, `volumes_from`, nested project directories and their edits.
 
 mod host_paths;
+mod storage;
 mod uploads;
 
 use std::fs;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use swarm_model::{
     AgentMessage, CopyProgress, MoveKey, MoveOrder, MoveState, NodeId, Refresh, SendStage, TaskId, Timestamp,
-    VolumeOrders,
+    TrashMetadata, VolumeOrders,
 };
 
 use super::AgentCore;
@@ -34,6 +34,8 @@ pub(super) struct VolumeOperations {
     moves: BTreeMap<MoveKey, VolumeMove>,
     /// The names of the volumes to delete, each with the generation number of its ownership.
     to_delete: BTreeMap<String, u64>,
+    /// The volumes of `to_delete` whose data goes to the trash.
+    trash: BTreeMap<String, TrashMetadata>,
     deleting: BTreeMap<String, u64>,
     deleted: BTreeMap<String, u64>,
     /// The move states that were last reported in this session, if any.
@@ -124,12 +126,13 @@ impl AgentCore {
         orders: VolumeOrders,
         effects: &mut Vec<Effect>,
     ) {
-        let VolumeOrders { version, moves, deletions } = orders;
+        let VolumeOrders { version, moves, deletions, trash } = orders;
         let verdict = self.volumes.table.record_update(self.node.epoch, None, version);
         if self.accept_update(now, session, verdict, version.epoch, effects) {
             self.node.epoch = version.epoch;
             self.volumes.orders = moves;
             self.volumes.to_delete = deletions;
+            self.volumes.trash = trash;
             // Delete now, before a task arrives that mounts a new volume with the same name.
             self.delete_volumes();
         }
@@ -381,7 +384,8 @@ impl AgentCore {
             }
             if let Some(epoch) = self.volumes.to_delete.remove(&volume) {
                 self.volumes.deleting.insert(volume.clone(), epoch);
-                self.operations.push(Operation::DeleteVolume { volume, epoch });
+                let trash = self.volumes.trash.remove(&volume).map(Box::new);
+                self.operations.push(Operation::DeleteVolume { volume, epoch, trash });
             }
         }
     }

@@ -164,6 +164,8 @@ pub enum Operation {
     DeleteVolume {
         volume: String,
         epoch: u64,
+        /// `None` deletes the data at once.
+        trash: Option<Box<swarm_model::TrashMetadata>>,
     },
     /// Remove the images that are not in `images` and have been unused for `unused_retention`.
     CollectGarbage {

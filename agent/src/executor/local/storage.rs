@@ -6,18 +6,21 @@ mod writers;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use swarm_agent_core::Event;
 use swarm_errors::chain;
-use swarm_model::{MoveKey, NodeVolumes};
+use swarm_model::{MoveKey, NodeVolumes, TrashMetadata};
 
 use super::LocalNode;
 use super::data_path::DataPath;
-use crate::volumes::{VolumeLocks, VolumeSizeCache, VolumeStore, delete_trashed, free_bytes, move_to_trash};
+use crate::node_to_node::run_in_thread;
+use crate::volumes::replace::Disks;
+use crate::volumes::{VolumeLocks, VolumeSizeCache, VolumeStore, free_bytes};
 
 const SIZE_SCAN_INTERVAL: Duration = Duration::from_secs(2);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct Storage {
     transfers: Mutex<BTreeMap<MoveKey, moves::TransferControl>>,
@@ -75,22 +78,41 @@ pub(super) async fn report_sizes(storage: Arc<Storage>) {
     }
 }
 
-pub(super) fn delete_volume(storage: Arc<Storage>, volume: String, epoch: u64) {
-    // Ignore errors: the volume must be deletable on a full disk.
-    if storage.volumes.directory().join(&volume).exists() {
-        let _ = storage.volumes.record_deleted(&volume, epoch);
-    }
-    // Fail if the volume's disk is not mounted. Otherwise the volume would reappear with the disk.
-    let detached = storage.volumes.check_identity(&volume);
-    let detached = detached.and_then(|()| storage.volumes.forget_identity(&volume));
-    let detached = detached.and_then(|()| move_to_trash(storage.volumes.directory(), &volume));
-    // Delete the volume's identity record again, because the periodic scan may have rewritten it meanwhile.
-    let detached = detached.and_then(|()| storage.volumes.forget_identity(&volume));
-    let name = volume.clone();
-    let work = move |storage: &Storage| {
-        detached
-            .and_then(|()| delete_trashed(storage.volumes.directory(), &name))
-            .map_err(|error| chain(&error))
+pub(super) async fn sweep_trash(storage: Arc<Storage>) {
+    let sweep = async |disks| {
+        let mut logged = Vec::new();
+        loop {
+            let volumes = storage.volumes.clone();
+            // A separate thread cannot delay the shutdown, even if a file system hangs.
+            let errors =
+                run_in_thread(move || volumes.sweep(disks, SystemTime::now())).await.unwrap_or_default();
+            for (volume, error) in errors.iter().filter(|it| !logged.contains(*it)) {
+                tracing::error!(volume, error, "cannot finish replacing or deleting the data of a volume");
+            }
+            logged = errors;
+            tokio::time::sleep(SWEEP_INTERVAL).await;
+        }
     };
+    tokio::select! {
+        () = sweep(Disks::Store) => {}
+        () = sweep(Disks::Others) => {}
+        () = storage.node.stopping.cancelled() => {}
+    }
+}
+
+pub(super) fn delete_volume(storage: Arc<Storage>, volume: String, epoch: u64, trash: Option<TrashMetadata>) {
+    // This is decided now: after a repeated order, a task may soon create a new volume with the same name.
+    let (has_data, name) = (storage.volumes.has_data(&volume), volume.clone());
+    let remove = move |volumes: &VolumeStore| {
+        // Fail if the volume's disk is not mounted. Otherwise the volume would reappear with the disk.
+        volumes.check_identity(&name)?;
+        if has_data {
+            // Ignore errors: the volume must be deletable on a full disk.
+            let _ = volumes.record_deleted(&name, epoch);
+            volumes.remove(&name, trash.clone())?;
+        }
+        volumes.remove_copies(&name, trash.as_ref())
+    };
+    let work = move |storage: &Storage| remove(&storage.volumes).map_err(|error| chain(&error));
     storage.node.run_blocking(&storage, work, |result| Event::VolumeDeleted { volume, result });
 }

@@ -3,6 +3,8 @@
 use std::os::unix::fs::FileExt;
 use std::process::Command;
 
+use rustix::buffer::spare_capacity;
+
 use super::*;
 
 const SPARSE_FILE_BYTES: u64 = 15_000_000_000_000;
@@ -46,7 +48,7 @@ fn a_hole_of_terabytes_is_archived_as_a_hole() {
 fn read_metadata(path: &Path) -> (i64, u32, Vec<Vec<u8>>) {
     let found = fs::symlink_metadata(path).unwrap();
     let attribute = |name: &str| {
-        let mut value = Vec::with_capacity(MAX_XATTR_BYTES);
+        let mut value = Vec::with_capacity(xattrs::MAX_XATTR_BYTES);
         let _ = rustix::fs::lgetxattr(path, name, spare_capacity(&mut value));
         value
     };

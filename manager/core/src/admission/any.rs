@@ -6,7 +6,7 @@ use super::scope::{CheckScope, ScopeCheck, commands};
 use super::{Admission, AdmissionDecision, Command};
 use super::{
     autoscale::WakeService, backup::*, canary::*, certificates::*, cluster::*, file::*, image::*,
-    move_volume::*, network::*, node::*, operator::*, relocate::*, remove_copy::*, restore_volume::*,
+    move_volume::*, network::*, node::*, operator::*, relocate::*, remove_volume::*, restore_volume::*,
     rollback::*, service::*, stack::*, task_access::*, volume::*, volume_directory::*,
 };
 use crate::views::ApiError;
@@ -62,6 +62,7 @@ any_command! {
     SetNodeLoss => deny,
     SetBindPaths => deny,
     SetHealthPort => deny,
+    SetTrashRetention => deny,
     SetDockerSettings => deny,
     SetProxy => deny,
     SetPrivileges => deny,

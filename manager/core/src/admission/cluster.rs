@@ -91,6 +91,7 @@ impl Command for Box<CreateCluster> {
             node_loss: NodeLossTimeouts::default(),
             bind_paths: Vec::new(),
             health_port: 0,
+            trash_retention: None,
             alert_webhook: None,
             alert_format: swarm_model::AlertFormat::Json,
             announced_problems: [].into(),

@@ -6,6 +6,7 @@
 
 pub(super) mod deployment;
 mod errors;
+pub(super) mod project_paths;
 pub(super) mod rollback;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -99,6 +99,7 @@ impl Command for CreateService {
             addresses: BTreeMap::new(),
             replica_addresses: BTreeMap::new(),
             replaced_spec: None,
+            is_unwritten: false,
             sleep_state: None,
         };
         actions.push(Action::CreateService(Box::new(service)));

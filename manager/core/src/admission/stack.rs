@@ -13,12 +13,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use swarm_model::{
-    BackupSchedule, NetworkSpec, RestartCondition, Service, ServiceSpec, SpecError, Stack, StackRevision,
-    StackState, TaskState, VolumeSpec, check_service_name,
+    BackupSchedule, NetworkSpec, ProjectRecord, RestartCondition, Service, ServiceSpec, SpecError, Stack,
+    StackRevision, StackState, TaskState, UndoOptions, VolumeSpec, check_service_name,
 };
 
 use super::file::CreateFile;
-use super::volume::RemoveVolume;
+use super::remove_volume::RemoveVolume;
 use super::{Admission, AdmissionDecision, Command, data_rule, routes};
 use crate::orchestrator::newest_per_slot;
 use crate::store::{Store, stack_of};
@@ -71,12 +71,19 @@ pub struct ClientIntent {
     pub is_draft: bool,
     /// The deployment may unmount these volumes even though they hold data.
     pub unmount_volumes: BTreeSet<String>,
+    /// Where the client has decided to store the paths of the Compose project.
+    pub project: ProjectRecord,
 }
 
 impl Default for ClientIntent {
     fn default() -> Self {
         let supported_format = Some(swarm_model::STATE_FORMAT);
-        Self { supported_format, is_draft: false, unmount_volumes: BTreeSet::new() }
+        Self {
+            supported_format,
+            is_draft: false,
+            unmount_volumes: BTreeSet::new(),
+            project: ProjectRecord::default(),
+        }
     }
 }
 
@@ -90,7 +97,7 @@ impl Command for DeployStack {
         let preview = preview::admit(admission, &mut self)?;
         let client_format = older_client::check(admission.store, &self)?;
         let kept_mounts = data_rule::deployment::protect_data(admission, &mut self)?;
-        let Self { spec, dry_run, keep_removed, keep_services, keep_failed, backups, .. } = self;
+        let Self { spec, dry_run, keep_removed, keep_services, keep_failed, backups, client, .. } = self;
         if admission.store.stack(&spec.name).is_none() && admission.store.stacks().len() >= MAX_STACKS {
             let limit = MAX_STACKS as u64;
             return Err(ApiError::TooLarge { subject: "the number of stacks", size: limit + 1, limit });
@@ -122,8 +129,19 @@ impl Command for DeployStack {
         }
         let files = trial.with_kept_files(files);
         let client_formats = trial.client_formats(&services, client_format);
-        let revision =
-            StackRevision { services, networks, volumes, files, client_formats, ..trial.new_revision() };
+        let project = trial.with_kept_paths(client.project, keep_removed);
+        let shared =
+            data_rule::project_paths::shared_directory_warnings(&trial.store, &trial.stack, &project);
+        trial.warnings.extend(shared.into_iter().filter(|_| trial.admission.caller.scope().is_none()));
+        let revision = StackRevision {
+            services,
+            networks,
+            volumes,
+            files,
+            client_formats,
+            project,
+            ..trial.new_revision()
+        };
         trial.finish(FinishOptions {
             dry_run,
             keep_failed,
@@ -138,7 +156,8 @@ impl Command for DeployStack {
 #[derive(Debug, Clone)]
 pub struct RemoveStack {
     pub name: String,
-    pub remove_volumes: bool,
+    /// `None` keeps the volumes.
+    pub remove_volumes: Option<UndoOptions>,
 }
 
 impl Command for RemoveStack {
@@ -152,8 +171,8 @@ impl Command for RemoveStack {
         trial.remove_fallback_files()?;
         if stack.preview.is_some() {
             trial.remove_preview_objects();
-        } else if self.remove_volumes {
-            trial.remove_volumes()?;
+        } else if let Some(undo) = &self.remove_volumes {
+            trial.remove_volumes(undo)?;
         }
         trial.report_remaining_objects();
         if stack.status.state == StackState::Removing && trial.is_empty() {
@@ -189,7 +208,17 @@ impl DeploymentBuilder<'_, '_> {
         services
     }
 
-    fn remove_volumes(&mut self) -> Result<(), ApiError> {
+    /// A partial deployment records only the paths of its own services, so the other paths keep their records.
+    fn with_kept_paths(&self, mut project: ProjectRecord, is_partial: bool) -> ProjectRecord {
+        if let Some(current) =
+            self.store.stack(&self.stack).and_then(|it| it.current_revision()).filter(|_| is_partial)
+        {
+            project.paths = current.project.paths.clone().into_iter().chain(project.paths).collect();
+        }
+        project
+    }
+
+    fn remove_volumes(&mut self, undo: &UndoOptions) -> Result<(), ApiError> {
         // Volumes that the Compose files now declare external, or no longer list, are kept.
         let current = self.store.stack(&self.stack).and_then(|stack| stack.current_revision().cloned());
         let is_named = |name: &String| current.as_ref().is_some_and(|it| it.volumes.contains_key(name));
@@ -201,7 +230,7 @@ impl DeploymentBuilder<'_, '_> {
             volumes.filter(|it| is_named(&it.name) || it.labels.contains_key(Stack::ANONYMOUS_LABEL));
         let names: Vec<String> = volumes.map(|volume| volume.name.clone()).collect();
         for name in names {
-            self.admit(RemoveVolume(name.clone()))?;
+            self.admit(RemoveVolume { name: name.clone(), undo: undo.clone() })?;
             self.changes.push(StackChange::new(ChangeAction::Remove, ResourceKind::Volume, name));
         }
         Ok(())

@@ -152,62 +152,21 @@ fn second_volume_error(warm: &str, other: &str) -> ApiError {
     ))
 }
 
-/// Removes a volume and deletes its data on every node. A node that is down deletes the data when it returns.
-#[derive(Debug, Clone)]
-pub struct RemoveVolume(pub String);
-
-impl Command for RemoveVolume {
-    type Response = ();
-    const NEEDS_DISK_SPACE: bool = false;
-
-    fn admit(self, admission: &mut Admission<'_>) -> Result<AdmissionDecision, ApiError> {
-        let name = self.0;
-        let unregistered = admission.unregistered_volume_nodes(&name)?;
-        if admission.store.volume(&name).is_some_and(|volume| volume.removed) {
-            return Ok(AdmissionDecision::AlreadyDone(CommandSubject::Nothing));
-        }
-        if admission.store.volume(&name).is_some_and(|it| admission.volume_reports.may_be_outdated(it)) {
-            return Err(ApiError::FailedPrecondition(format!(
-                "cannot remove volume {name}: the cluster was restored from a backup, and another node \
-                 has or may have newer data, which would be deleted too. First choose which copy to \
-                 use; see swarmctl status"
-            )));
-        }
-        let users = admission.store.volume_users(&name);
-        if !users.is_empty() {
-            return Err(ApiError::FailedPrecondition(format!(
-                "volume {name} is used by {}; remove or update those services first. Removing a \
-                 volume deletes its data",
-                users.join(", ")
-            )));
-        }
-        let Some(nodes) = unregistered else {
-            return Ok(AdmissionDecision::propose_one(
-                Action::RemoveVolume { name },
-                CommandSubject::Nothing,
-            ));
-        };
-        // Register the volume before removing it, so that the store tracks the deletion until all nodes confirm it.
-        let volume = Volume { nodes, ..Volume::new(name.clone(), VolumeScope::PerNode) };
-        let claims = Claims { new_volumes: vec![(name.clone(), volume.scope)], ..Claims::default() };
-        let actions = vec![Action::CreateVolume(Box::new(volume)), Action::RemoveVolume { name }];
-        Ok(AdmissionDecision::Propose(AdmittedCommand { actions, claims, subject: CommandSubject::Nothing }))
-    }
-}
-
 /// Authorizes and records an export, backup, import or restore of a volume's data on a node.
 #[derive(Debug, Clone)]
 pub struct AccessVolume {
     pub volume: String,
     pub node: NodeId,
     pub access: VolumeAccessKind,
+    /// Whether the files are replaced one by one, so that tasks with a read-only mount can keep running.
+    pub allows_readers: bool,
 }
 
 impl Command for AccessVolume {
     type Response = ();
 
     fn admit(self, admission: &mut Admission<'_>) -> Result<AdmissionDecision, ApiError> {
-        let Self { volume, node, access } = self;
+        let Self { volume, node, access, allows_readers } = self;
         let store = admission.store;
         let unregistered = admission.unregistered_volume_nodes(&volume)?;
         let placeholder;
@@ -248,7 +207,12 @@ impl Command for AccessVolume {
                 "volume {volume} is being moved to another node"
             )));
         }
-        if overwrites && store.may_be_mounted_on(node, &volume) {
+        let is_in_use = if allows_readers {
+            store.is_written_on(node, &volume)
+        } else {
+            store.may_be_mounted_on(node, &volume)
+        };
+        if overwrites && is_in_use {
             let users = store.volume_users(&volume);
             return Err(ApiError::FailedPrecondition(format!(
                 "tasks of {} are using volume {volume}; stop them first: swarmctl service scale {}=0",
@@ -267,7 +231,7 @@ impl Command for AccessVolume {
 
 impl Admission<'_> {
     /// For a volume that the store does not list, returns the nodes that have or should have it. Otherwise `None`.
-    fn unregistered_volume_nodes(&self, name: &str) -> Result<Option<BTreeSet<NodeId>>, ApiError> {
+    pub(super) fn unregistered_volume_nodes(&self, name: &str) -> Result<Option<BTreeSet<NodeId>>, ApiError> {
         let Err(not_found) = lookup::volume(self.store, name) else { return Ok(None) };
         let slot = self.store.slot_of_volume(name);
         let owner = slot.and_then(|(service, slot)| self.store.data_node(service, service.revision, slot));

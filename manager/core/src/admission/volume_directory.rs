@@ -30,7 +30,7 @@ impl Command for SetVolumeHostPath {
         if volume.current_host_path() == Some(&directory) {
             return Ok(AdmissionDecision::AlreadyDone(subject));
         }
-        admission.check_new_host_path(&directory)?;
+        admission.check_new_host_path(&name, &directory)?;
         if let Some(reason) = admission.host_path_conflict(volume, &directory) {
             return Err(ApiError::FailedPrecondition(format!(
                 "cannot back volume {name} with {}: {reason}",
@@ -85,7 +85,7 @@ impl Command for SetFallbackFiles {
 }
 
 impl Admission<'_> {
-    fn check_new_host_path(&self, directory: &VolumeHostPath) -> Result<(), ApiError> {
+    fn check_new_host_path(&self, volume: &str, directory: &VolumeHostPath) -> Result<(), ApiError> {
         let path = &directory.path;
         if let Some(by) = self.caller.actor_lacking_role(OperatorRole::Admin) {
             return Err(ApiError::Denied(format!(
@@ -98,7 +98,9 @@ impl Admission<'_> {
             )));
         }
         lookup::node(self.store, &directory.node.to_string())?;
-        let mut accounts = self.store.operators().accounts();
+        let accounts = self.store.operators().accounts();
+        let mut accounts =
+            accounts.filter(|it| it.scope.as_ref().is_none_or(|it| self.store.owns_volume(it, volume)));
         match accounts.find(|account| account.role == OperatorRole::Deployer) {
             Some(deployer) if !self.is_open_to_deployers(directory) => {
                 Err(ApiError::FailedPrecondition(format!(

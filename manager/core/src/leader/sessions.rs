@@ -256,6 +256,9 @@ impl Leader {
         }
         let state = status.state;
         let has_started = status.pid.is_some() || state >= TaskState::Running;
+        if (status.pid.is_some() || state == TaskState::Running) && store.has_unwritten_storage(task) {
+            self.observed.volumes.first_starts.insert(id);
+        }
         // A task cannot have run for longer than it has existed, whatever its agent reports.
         status.run_duration = status.run_duration.map(|ran| ran.min(cx.now.since(task.created_at)));
         self.observed.count_restarts_in_place(task, &status);

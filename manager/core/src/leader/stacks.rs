@@ -81,7 +81,8 @@ impl StackMonitor {
         for stack in store.stacks() {
             if is_preview_due(stack, store, now) {
                 needs_polling = true;
-                let remove = RemoveStack { name: stack.name.clone(), remove_volumes: true };
+                let remove =
+                    RemoveStack { name: stack.name.clone(), remove_volumes: Some(Default::default()) };
                 steps.push(StackStep::Remove(remove.into()));
                 continue;
             }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use swarm_model::{
-    AgentMessage, CopyProgress, DataOwner, MoveKey, MoveState, NodeId, NodeVolumes, SnapshotVersion,
+    AgentMessage, CopyProgress, DataOwner, MoveKey, MoveState, NodeId, NodeVolumes, SnapshotVersion, TaskId,
     Timestamp, Volume, VolumeOrders, VolumeScope, VolumeSize,
 };
 
@@ -37,6 +37,8 @@ pub(crate) struct ObservedVolumes {
     expected_owners: BTreeMap<String, NodeId>,
     /// Copies that a node already had when it joined, and that the cluster has not recorded.
     discovered_copies: BTreeSet<(NodeId, String)>,
+    /// The tasks that have started on storage that is still marked as unwritten.
+    pub first_starts: BTreeSet<TaskId>,
     /// Whether to search again for volumes that must move because their node is drained together with its data.
     pub drain_check_due: bool,
     /// For each volume that lacks a standby copy, the reason why no node can hold the copy.
@@ -151,6 +153,11 @@ impl ObservedVolumes {
             }
             Some(_) | None => drop(self.expected_owners.remove(name)),
         }
+        // An undo can bring a volume back before its node has sent a list without it.
+        let is_back = |node: NodeId| {
+            store.volume(name).is_some_and(|it| it.nodes.contains(&node) && !it.has_stale_copy_on(node))
+        };
+        self.deleted_but_listed.retain(|(node, deleted)| deleted != name || !is_back(*node));
     }
 
     /// Returns the disk space still available to volumes on the node, if reported.
@@ -250,19 +257,21 @@ impl ObservedVolumes {
         self.deleted_copies.extend(volumes.into_iter().map(|(volume, epoch)| (node, volume, epoch)));
     }
 
-    /// Returns the state changes that record the volume copies that nodes have deleted or newly reported.
+    /// Returns the state changes that record the volume copies that nodes have deleted, reported or started to use.
     pub fn copy_actions(&self) -> impl Iterator<Item = Action> {
         let deleted = self.deleted_copies.iter().cloned();
         let found = self.discovered_copies.iter().cloned();
         deleted
             .map(|(node, volume, epoch)| Action::ForgetCopy { volume, node, epoch })
             .chain(found.map(|(node, volume)| Action::RecordCopy { volume, node }))
+            .chain(self.first_starts.iter().map(|task| Action::RecordStart { task: *task }))
     }
 
     /// Clears the pending copy changes. If the proposal is lost, the nodes report them again.
     pub fn clear_copy_actions(&mut self) {
         self.deleted_copies.clear();
         self.discovered_copies.clear();
+        self.first_starts.clear();
     }
 
     pub fn forget_node(&mut self, node: NodeId) {

@@ -69,9 +69,11 @@ fn node_problems(faults: &[LocatedFault<'_>], now: Timestamp) -> Vec<Problem> {
             NodeCheck::Logs => ("logs are not forwarded", "journalctl -u swarmd"),
             NodeCheck::Disk => ("disk is nearly full", "df -h"),
             NodeCheck::Network | NodeCheck::Tunnel => ("network is broken", "swarmctl cluster doctor"),
-            NodeCheck::Runtime | NodeCheck::Mounts | NodeCheck::Ports | NodeCheck::Proxy => {
-                ("check fails", "swarmctl cluster doctor")
-            }
+            NodeCheck::Runtime
+            | NodeCheck::Mounts
+            | NodeCheck::Ports
+            | NodeCheck::Proxy
+            | NodeCheck::Data => ("check fails", "swarmctl cluster doctor"),
         };
         let is_clock = fault.check == NodeCheck::Clock;
         let id = if is_clock { "clocks".to_owned() } else { format!("{state} {}", node.id) };
@@ -184,7 +186,7 @@ fn tunnel_problem(
     Some(problem)
 }
 
-/// Reports one problem per service with closed ports, and one per file system that hangs.
+/// Reports one problem per service with closed ports, and one per file system that hangs or directory that is missing.
 fn task_problems(view: &LeaderView<'_>, faults: &[LocatedFault<'_>], now: Timestamp) -> Vec<Problem> {
     let mut problems: BTreeMap<String, (Problem, usize)> = BTreeMap::new();
     for (node, fault, message) in faults {
@@ -196,6 +198,10 @@ fn task_problems(view: &LeaderView<'_>, faults: &[LocatedFault<'_>], now: Timest
         let (id, state, remedy) = if fault.check == NodeCheck::Ports {
             let logs = Remedy::on_any_host(format!("swarmctl service logs --tail 20 {name}"));
             (format!("ports {}", service.id), "port is closed", logs)
+        } else if fault.check == NodeCheck::Data {
+            // A restart is not offered, because it would cut the service off from data that was only moved.
+            let backups = Remedy::on_any_host("swarmctl volume ls");
+            (format!("data {} {}", node.id, fault.detail), "data is missing", backups)
         } else {
             let logs = Remedy::on_host(&host, "journalctl -k -n 20");
             (format!("mount {}", fault.detail), "mount is broken", logs)

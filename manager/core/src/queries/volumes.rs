@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use swarm_model::{FallbackFile, Volume};
+use swarm_model::{
+    DataRules, FallbackFile, NodeId, OperatorRole, Principal, Timestamp, TrashAccess, UndoOptions, Volume,
+};
 
 use super::{Query, QueryInput};
 use crate::placement::{DrainData, MovePlanner, RestorePlan};
@@ -146,5 +148,50 @@ impl Query for PlanFallbackFiles {
         let Some(stored) = volume.current_fallback_files() else { return Ok(FallbackPlan::default()) };
         let is_in_use = store.services_mounting(&volume.name).any(|it| store.has_failed_over(&it.spec));
         Ok(FallbackPlan { is_outdated: is_in_use && stored.files != self.files, had_files: true })
+    }
+}
+
+/// Collects the facts with which a node replaces the data of a volume, or opens its trash, for `caller`.
+#[derive(Debug, Clone)]
+pub struct GetDataRules {
+    pub caller: Principal,
+    pub node: NodeId,
+    pub now: Timestamp,
+    pub replacement: Option<Replacement>,
+}
+
+#[derive(Debug, Clone, Default)]
+pub struct Replacement {
+    pub volume: String,
+    pub undo: UndoOptions,
+    /// The other volumes that the caller replaces in the same operation.
+    pub together: Vec<String>,
+}
+
+impl Query for GetDataRules {
+    type Response = Box<DataRules>;
+
+    fn execute(self, input: &QueryInput<'_>) -> Result<Box<DataRules>, ApiError> {
+        let (Self { caller, node, now, replacement }, store) = (self, input.store);
+        let is_admin = caller.actor_lacking_role(OperatorRole::Admin).is_none();
+        let mut rules =
+            DataRules { access: TrashAccess { is_admin, ..TrashAccess::default() }, ..DataRules::default() };
+        if let Principal::Scoped(actor, scope) = &caller {
+            let account = store.operators().by_name(&actor.name);
+            let account =
+                account.ok_or_else(|| ApiError::Denied(format!("operator {} was removed", actor.name)))?;
+            (rules.access.account, rules.access.stacks) =
+                (Some(account.id.to_string()), scope.stacks.clone());
+        }
+        if let Some(Replacement { volume, undo, together }) = replacement {
+            rules.trash = store
+                .trash_terms(&volume, &caller, undo, now)
+                .map(|it| store.trash_metadata(&volume, node, it));
+            // Only an admin can replace a host path.
+            if is_admin {
+                rules.protected_paths = store.protected_paths(&volume, &together, node);
+            }
+        }
+        Ok(Box::new(rules))
     }
 }

@@ -309,6 +309,9 @@ pub(crate) enum Action {
     /// Removes a volume, whose data is then deleted on every node that has a copy.
     RemoveVolume {
         name: String,
+        /// `None` deletes the data at once.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        trash: Option<swarm_model::TrashTerms>,
     },
     /// Records that a node deleted its copy of a volume. `epoch` is the volume's ownership version at that time.
     ForgetCopy {
@@ -332,6 +335,9 @@ pub(crate) enum Action {
     DiscardCopy {
         volume: String,
         node: NodeId,
+        /// `None` deletes the data at once.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        trash: Option<swarm_model::TrashTerms>,
     },
     /// Records that the per-slot volumes of the lost node `from` were restored on `to`.
     RestoreSlot {
@@ -421,6 +427,13 @@ pub(crate) enum Action {
     /// Deletes the record of a removed stack once none of its objects is left.
     ForgetStack {
         stack: String,
+    },
+    SetTrashRetention {
+        retention: Duration,
+    },
+    /// Records that the first container of a service or volume has started, so that its node has data from now on.
+    RecordStart {
+        task: TaskId,
     },
 }
 

@@ -16,6 +16,7 @@ mod services;
 mod stacks;
 mod tasks;
 mod unmounts;
+mod unwritten;
 mod volumes;
 mod warm_copies;
 
@@ -178,6 +179,9 @@ impl Store {
             Action::SetBindPaths { paths } => {
                 self.update_cluster(stamp, |cluster| cluster.bind_paths = paths)
             }
+            Action::SetTrashRetention { retention } => {
+                self.update_cluster(stamp, |cluster| cluster.trash_retention = Some(retention))
+            }
             Action::SetHealthPort { port } => {
                 self.update_cluster(stamp, |cluster| cluster.health_port = port)
             }
@@ -250,8 +254,13 @@ impl Store {
             Action::SetDesired { task, desired } => self.set_desired(stamp, task, desired),
             Action::SetUnleased { task, unleased } => self.set_unleased(stamp, task, unleased),
             Action::FinishTask { task, outcome } => self.finish_task(stamp, task, outcome),
+            Action::RecordStart { task } => {
+                self.mark_written(task);
+                Ok(StoreChange::Nothing)
+            }
             Action::ForgetTask { task } => self.forget_task(task),
             Action::RecordTaskAccess { task, .. } => {
+                self.mark_written(task);
                 self.task(task).map(|_| StoreChange::Nothing).ok_or(ApplyError::NotFound("task"))
             }
             Action::InviteOperator(account) => self.invite_operator(stamp, *account),
@@ -278,11 +287,11 @@ impl Store {
             Action::RecordBackup { volume, failure, inconsistency } => {
                 self.record_backup(stamp, volume, failure, inconsistency)
             }
-            Action::RemoveVolume { name } => self.remove_volume(stamp, name),
+            Action::RemoveVolume { name, trash } => self.remove_volume(stamp, name, trash.as_ref()),
             Action::ForgetCopy { volume, node, epoch } => self.forget_volume_copy(volume, node, epoch),
             Action::RecordCopy { volume, node } => self.record_volume_copy(volume, node),
             Action::AdoptVolumes { volumes, node } => self.adopt_copies(stamp, volumes, node),
-            Action::DiscardCopy { volume, node } => self.discard_volume_copy(volume, node),
+            Action::DiscardCopy { volume, node, trash } => self.discard_volume_copy(volume, node, trash),
             Action::RestoreSlot { service, slot, from, to } => {
                 self.restore_slot(stamp, service, slot, from, to)
             }

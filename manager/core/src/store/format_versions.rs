@@ -45,7 +45,8 @@
 //!   replicas; restored and rotated versions of secrets and configs; the last mounts of volumes; typed audit events
 //!   and failure causes; route rules; proxy settings; DNS-01, external account binding and renewal information.
 //! - 15: fallback files of host paths; `noexec` and `nosymfollow` for bind mounts; the releases that deployed a
-//!   stack's services; the route ports that a finished task served.
+//!   stack's services; the route ports that a finished task served; the trash; the storage of project paths; volumes
+//!   and slots that no container has used.
 
 #[macro_use]
 mod macros;
@@ -107,6 +108,7 @@ enums! {
         #[since(1, "cluster update --host-silence, --agent-silence and --mass-silence")] SetNodeLoss { loss },
         #[since(3, "cluster update --bind-path-add and --bind-path-rm")] SetBindPaths { paths },
         #[since(9, "cluster update --health-port")] SetHealthPort { port },
+        #[since(15, "cluster update --trash-retention")] SetTrashRetention { retention },
         #[since(14, "the proxy settings of cluster update")] SetProxy { settings },
         #[since(14, "these settings of docker swarm")] SetDockerSettings { settings },
         #[since(14, "cluster backup --every")] SetClusterBackups { schedule },
@@ -152,6 +154,7 @@ enums! {
         PlaceTask { task, node, address },
         SetDesired { task, desired },
         #[since(4, "--on-node-loss fence")] SetUnleased { task, unleased },
+        #[since(15, "the first start of a service")] RecordStart { task },
         FinishTask { task, outcome },
         ForgetTask { task },
         #[since(3, "exec, attach and cp")] RecordTaskAccess { task, verb, command },
@@ -171,11 +174,11 @@ enums! {
         #[since(3, "volumes")] AccessVolume { volume, node, access },
         #[since(5, "volume backup --every")] SetBackups { volume, schedule },
         #[since(5, "volume backup --every")] RecordBackup { volume, failure, #[since(14, "consistent backups")] inconsistency },
-        #[since(3, "volumes")] RemoveVolume { name },
+        #[since(3, "volumes")] RemoveVolume { name, #[since(15, "")] trash },
         #[since(3, "volumes")] ForgetCopy { volume, node, epoch },
         #[since(6, "existing volumes on joining nodes")] RecordCopy { volume, node },
         #[since(6, "existing volumes on joining nodes")] AdoptVolumes { volumes, node },
-        #[since(13, "volume rm --node")] DiscardCopy { volume, node },
+        #[since(13, "volume rm --node")] DiscardCopy { volume, node, #[since(15, "")] trash },
         #[since(13, "volume restore of a lost per-replica volume")] RestoreSlot { service, slot, from, to },
         #[since(3, "volumes")] StartMove {
             volumes, to, max_pause, #[since(4, "volume move --max-rate")] max_rate_bytes
@@ -314,7 +317,8 @@ structs! {
         #[since(8, "overlay network addresses")] addresses,
         #[since(14, "the addresses of a single replica")] replica_addresses,
         #[since(14, "--sleep-after")] sleep_state,
-        #[since(14, "")] replaced_spec
+        #[since(14, "")] replaced_spec,
+        #[since(15, "")] is_unwritten
     }
     ServiceRecord { service, removed }
     ServiceUpdate { service, base, spec, revision, ports, update }
@@ -419,6 +423,7 @@ structs! {
         #[since(1, "version numbers for the on-disk cluster state")] format,
         #[since(3, "paths that deployers may mount")] bind_paths,
         #[since(9, "cluster update --health-port")] health_port,
+        #[since(15, "cluster update --trash-retention")] trash_retention,
         #[since(10, "cluster init --data-path-port")] data_port,
         #[since(10, "cluster update --renew-network-keys")] tunnel_keys_since,
         #[since(10, "cluster update --encrypt-networks")] encryption,
@@ -483,8 +488,12 @@ structs! {
         #[since(15, "fallback files")] fallback_files,
         #[since(13, "cluster restore with warm (standby) volume copies")] owner_unverified,
         #[since(14, "the last mounts of volumes")] unmounts,
-        #[since(14, "a volume with driver options")] driver_options
+        #[since(14, "a volume with driver options")] driver_options,
+        #[since(15, "")] host_path_since,
+        #[since(15, "")] pending_trash,
+        #[since(15, "")] is_unwritten
     }
+    TrashTerms { id, at, retention, stack, accounts }
     RemovedBinds { service, sources, slot_nodes }
     Unmount { service, stack, mount, at, is_service_removed, slot_nodes }
     VolumeHostPath { node, path, is_file }
@@ -553,8 +562,11 @@ structs! {
         at, by, summary, rollback_to, services, networks, volumes, files,
         #[since(14, "outcomes in stack history")] outcome,
         #[since(14, "typed changes in stack history")] changes,
-        #[since(15, "")] client_formats
+        #[since(15, "")] client_formats,
+        #[since(15, "")] project
     }
+    ProjectRecord { paths, files, is_from_ci }
+    PathRecord { storage, real_path }
     StackChange { action, kind, name, fields, tasks }
     FieldChange { field, before, after }
     StackStatus { state, since, keep_failed, message }
@@ -566,6 +578,7 @@ structs! {
 }
 enums! {
     StackState { Deploying, Done, Failed, RollingBack, RolledBack, Removing }
+    PathStorage { Direct, Volume, Upload }
     ChangeAction { Create, Update, Remove }
     FieldValue { Unset, Hidden, Enabled, Bytes(bytes), Text(text) }
     ObjectKind { Cluster, Operator, Node, Service, Image, Task, Secret, Config, Volume, Registry, Network, Stack }

@@ -36,6 +36,7 @@ pub(crate) fn cluster() -> Cluster {
         node_loss: swarm_model::NodeLossTimeouts::default(),
         bind_paths: Vec::new(),
         health_port: 0,
+        trash_retention: None,
         alert_webhook: None,
         alert_format: swarm_model::AlertFormat::Json,
         announced_problems: [].into(),
@@ -152,6 +153,7 @@ pub(crate) fn service(number: u8, name: &str, ports: Vec<PortSpec>) -> Service {
         addresses: BTreeMap::new(),
         replica_addresses: BTreeMap::new(),
         replaced_spec: None,
+        is_unwritten: false,
         sleep_state: None,
     }
 }

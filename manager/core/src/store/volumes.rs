@@ -5,6 +5,7 @@
 
 mod fallback;
 mod ownership;
+mod trash;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -259,6 +260,16 @@ impl Store {
     /// Like `is_mounted_on`, but also matches templated names. If true, the data must not be deleted or replaced.
     pub fn may_be_mounted_on(&self, node: NodeId, volume: &str) -> bool {
         self.unfinished_specs_on(node).any(|spec| may_mount(spec, volume))
+    }
+
+    /// Like `may_be_mounted_on`, but ignores the tasks that certainly only read the volume.
+    pub fn is_written_on(&self, node: NodeId, volume: &str) -> bool {
+        let is_writable = |it: &Mount| {
+            !it.read_only
+                && matches!(&it.kind, MountKind::Volume { name, .. } if name == volume || name.contains("{{"))
+        };
+        self.unfinished_specs_on(node)
+            .any(|spec| may_mount(spec, volume) && spec.task.container.mounts.iter().any(is_writable))
     }
 
     /// Returns the node's tasks that may continue to write to one of the volumes.

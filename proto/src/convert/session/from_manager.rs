@@ -28,8 +28,8 @@ messages! {
         allowed_stacks,
     }
     ShutdownResponse as DepartureAnswer { is_recorded as noted, blocking_tasks as waits_for, data_slots as data }
-    VolumeOrders { version, moves: volume_map, deletions as delete: volume_map }
-    TaskStreamCall { stream_id, task as task_id, manager, is_read_only as looks, source }
+    VolumeOrders { version, moves: volume_map, deletions as delete: volume_map, trash }
+    TaskStreamCall { stream_id, task as task_id, manager, is_read_only as looks, source, rules }
     HostProbe as HostQuestion { node as node_id, addresses: named("address") }
 }
 

@@ -9,7 +9,7 @@ use crate::v1::health_report::Fault;
 use crate::v1::health_report::fault::Scope;
 
 enums! {
-    NodeCheck: "node check" { Runtime, Network, Tunnel, Disk, Mounts, Ports, Clock, Raft, Logs, Proxy };
+    NodeCheck: "node check" { Runtime, Network, Tunnel, Disk, Mounts, Ports, Clock, Raft, Logs, Proxy, Data };
 }
 
 pub(super) fn decode_health_report(report: wire::HealthReport) -> Result<HealthReport, ConvertError> {

@@ -72,7 +72,11 @@ pub fn add_mounts(
                         add_upload(draft, stack, upload);
                     }
                 }
-                if local.read_only { UPLOADED_NOTE.to_owned() } else { GIT_TRACKED_NOTE.to_owned() }
+                if local.read_only || stack.stated_storage.contains_key(&local.source) {
+                    UPLOADED_NOTE.to_owned()
+                } else {
+                    GIT_TRACKED_NOTE.to_owned()
+                }
             }
             _ => {
                 let (kind, text) = add_volume(stack, project, &local.source, entry, local.read_only);

@@ -27,6 +27,8 @@ type Notes = Vec<(&'static str, String)>;
 
 pub fn derive(stack: &mut Stack, project: &Project, preview: &Preview) -> Result<(), Error> {
     let Stack {
+        project: _,
+        stated_storage: _,
         services,
         notes,
         files,

@@ -21,6 +21,7 @@ use tonic::Streaming;
 use super::{TaskSender, await_task, disconnected_error, new_request_stream, send_to_task};
 use crate::cli::CopyArgs;
 use crate::client::Client;
+use crate::commands::volume::trash;
 use crate::failure::{Failure, Result};
 
 const MAX_QUEUED_CHUNKS: usize = 4;
@@ -108,30 +109,13 @@ pub fn open_archive(name: &str, file: Option<&Path>) -> Result<Box<dyn Read + Se
     }
 }
 
+/// Imports the archive that `pack` writes.
 pub async fn import(
     client: &Client,
-    mut archive: Box<dyn Read + Send>,
-    name: String,
-    node: String,
-    replace: bool,
-) -> Result<()> {
-    let stream = open_stream(
-        client,
-        "",
-        What::ImportVolume(v1::ImportVolume { name, node, replace, ..Default::default() }),
-    )
-    .await?;
-    send_archive(stream, move |mut chunks| io::copy(&mut archive, &mut chunks).map(drop)).await
-}
-
-/// Imports an archive into an empty volume. The volume is unchanged if it has data or if `pack` fails.
-pub async fn import_if_empty(
-    client: &Client,
-    volume: v1::ImportVolume,
+    request: v1::ImportVolume,
     pack: impl FnOnce(ChunkWriter) -> io::Result<()> + Send + 'static,
 ) -> Result<()> {
-    let volume = v1::ImportVolume { only_if_empty: true, ..volume };
-    send_archive(open_stream(client, "", What::ImportVolume(volume)).await?, pack).await
+    send_archive(open_stream(client, "", What::ImportVolume(request)).await?, pack).await
 }
 
 /// An import that its node has accepted. The volume is unchanged unless the whole archive arrives.
@@ -165,8 +149,10 @@ impl VolumeImport {
     }
 }
 
-pub async fn copy_volume_to_host(client: &Client, request: v1::CopyVolumeToHost) -> Result<()> {
-    open_stream(client, "", What::CopyVolumeToHost(request)).await?.next_chunk().await.map(drop)
+/// Runs a request that transfers no archive. Returns the trash entries that the node lists.
+pub async fn request(client: &Client, what: What) -> Result<Vec<v1::TrashEntry>> {
+    let mut stream = open_stream(client, "", what).await?;
+    stream.next_chunk().await.map(|_| stream.trash)
 }
 
 /// Passes the volume's archive to `read`.
@@ -271,7 +257,13 @@ async fn open_stream(client: &Client, task: &str, what: What) -> Result<CopyStre
     let begin = v1::BeginTaskStream { task: task.to_owned(), what: Some(what) };
     let (outbound, queue) = new_request_stream(begin).await;
     let inbound = client.task_streams().copy(queue).await?.into_inner();
-    Ok(CopyStream { outbound, inbound, flow_window: Window::default(), stderr: String::new() })
+    Ok(CopyStream {
+        outbound,
+        inbound,
+        flow_window: Window::default(),
+        stderr: String::new(),
+        trash: Vec::new(),
+    })
 }
 
 async fn join_worker(work: JoinHandle<io::Result<()>>) -> Result<()> {
@@ -286,6 +278,7 @@ struct CopyStream {
     inbound: Streaming<v1::FromTask>,
     flow_window: Window,
     stderr: String,
+    trash: Vec<v1::TrashEntry>,
 }
 
 impl CopyStream {
@@ -302,6 +295,8 @@ impl CopyStream {
                 Some(TaskReply::Ended(_)) => return Err(Failure::failed(self.stderr.trim_end())),
                 Some(TaskReply::Refused(refused)) => return Err(Failure::failed(refused.reason)),
                 Some(TaskReply::Begun(_) | TaskReply::Notice(_)) => {}
+                Some(TaskReply::TrashEntry(entry)) => self.trash.push(entry),
+                Some(TaskReply::TrashReceipt(receipt)) => trash::print_receipt(&receipt),
                 Some(
                     TaskReply::StreamId(_)
                     | TaskReply::Figures(_)

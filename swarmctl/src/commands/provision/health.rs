@@ -137,7 +137,7 @@ fn unhealthy_reason(node: &v1::Node, goal: HealthGoal) -> Option<String> {
     }
     // Ignore failed port, mount and log checks, because an application causes those and not the node.
     let is_node_fault = |it: &&v1::NodeCondition| {
-        !matches!(it.check(), NodeCheck::Ports | NodeCheck::Mounts | NodeCheck::Logs)
+        !matches!(it.check(), NodeCheck::Ports | NodeCheck::Mounts | NodeCheck::Data | NodeCheck::Logs)
     };
     non_voter_reason(node).or_else(|| {
         node_conditions::failing_conditions(node).find(is_node_fault).map(|it| it.message.clone())

@@ -92,6 +92,11 @@ pub async fn plan(
         edits.iter().for_each(|line| println!("{line}"));
         print_changes::note_lines(notes).iter().for_each(|line| println!("{line}"));
     }
+    for (path, record) in request.spec.iter().flat_map(|spec| &spec.project).flat_map(|it| &it.paths) {
+        let storage = record.storage().as_str_name().trim_start_matches("PATH_STORAGE_").to_lowercase();
+        let line = format!("storage of {path}: {storage}");
+        if *format == Format::Table && !is_unchanged { println!("{line}") } else { eprintln!("{line}") }
+    }
     // A rerun changes no object, so it changes neither the exit code nor the JSON.
     for service in Reruns::plan(client, &mut request.clone(), current.as_ref(), changes).await?.names() {
         let line = format!("  > service {service} has exited, and up would run it again");
@@ -160,10 +165,7 @@ async fn apply(
     let until = if monitored_services.iter().any(is_awaited) { FollowUntil::MonitoringDone } else { until };
     crate::published_ports::warn_of_unknown_addresses(client, &spec.services).await;
     seed_volumes::fill_volumes(client, &spec, volume_seeds, wait.quiet).await?;
-    for edits in edits {
-        edits.summary().filter(|_| !wait.quiet).into_iter().for_each(|line| eprintln!("{line}"));
-        edits.apply(client).await?;
-    }
+    copy_edits(client, edits, wait.quiet).await?;
     if let Some(copy) = data_copy {
         copy.run(client, &spec, wait.quiet).await?;
     }
@@ -192,12 +194,22 @@ async fn apply(
     let rollout = Rollout { changes: &changes, supersedes_previous, until };
     let follow = progress::follow(client, stack, &spec.services, &rollout, started, wait);
     reruns.wait_with_rollout(client, follow, &spec.services, wait).await?;
+    // The deployment has succeeded, so an error only drops the warning.
+    let _ = super::colocated_members::warn(client, &spec.services, &changes).await;
     match &preview {
         Some(preview) => preview::print_url(preview),
         None if wait.quiet => {}
         None => seed_volumes::print_locations(client, &spec.name, &new_upload_volumes).await,
     }
     Ok(spec)
+}
+
+async fn copy_edits(client: &Client, edits: Vec<PendingEdits>, quiet: bool) -> Result<()> {
+    for edits in edits {
+        edits.summary().filter(|_| !quiet).into_iter().for_each(|line| eprintln!("{line}"));
+        edits.apply(client).await?;
+    }
+    Ok(())
 }
 
 /// Prints the changes, notes and warnings of a deployment that is about to start.
@@ -276,9 +288,7 @@ pub async fn deploy_prerequisites(
         return Err(Failure::failed(what).hint("swarmctl up"));
     }
     seed_volumes::fill_volumes(client, &full_spec, volume_seeds, wait.quiet).await?;
-    for edits in edits {
-        edits.apply(client).await?;
-    }
+    copy_edits(client, edits, true).await?;
     Reruns::plan(client, &mut request, current.as_ref(), &changes).await?.start(client, wait.quiet).await?;
     request.dry_run = false;
     let response = client.stacks().deploy(request).await?.into_inner();

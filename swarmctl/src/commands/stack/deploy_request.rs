@@ -63,6 +63,7 @@ fn stack_spec(name: &str, stack: &cluster::Stack, pull: Pull) -> Result<v1::Stac
         spec
     };
     Ok(v1::StackSpec {
+        project: Some((&stack.project).into()),
         name: name.to_owned(),
         services: stack.services.values().map(service).collect(),
         networks: stack.networks.iter().map(network_request).collect(),

@@ -18,7 +18,7 @@ pub const MAX_COMPARED_BYTES: u64 = 16 << 20;
 pub struct DirectoryStats {
     pub files: usize,
     pub bytes: u64,
-    last_modified: Option<SystemTime>,
+    pub last_modified: Option<SystemTime>,
 }
 
 impl DirectoryStats {

@@ -1,4 +1,4 @@
-//! Backs project paths with the real directories and files when `up` runs on a node. ADR 34 has the rules.
+//! Decides where each project path is stored: at its real path, in a volume or as uploaded files. ADR 34 has the rules.
 //!
 //! The project is translated twice. The first translation uploads everything, and shows which services use each path.
 
@@ -6,24 +6,27 @@ mod choice;
 pub mod fallback;
 mod lost_data;
 mod placement;
+mod record;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
 
 use swarm_compose::Project;
 use swarm_compose::cluster::{LocalPathKind, Note, NoteSubject, ProjectPath, Stack};
-use swarm_model::VolumeHostPath;
+use swarm_model::{PathStorage, VolumeHostPath};
 use swarm_proto::v1;
 
+use super::local_files::LocalContext;
 use super::seed_volumes::Volumes;
 use super::{deploy_request, local_files, project};
 use crate::cli::{ProjectFiles, StackSpecArgs};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
 use crate::local_node;
-use choice::{MountChoice, PathFacts, PathStorage};
+use choice::{CurrentStorage, MountChoice, PathFacts};
 use placement::ClusterSnapshot;
 
 #[derive(Debug, Default)]
@@ -59,59 +62,70 @@ pub async fn translate(
     volumes: &mut Volumes,
     stack_args: &StackSpecArgs,
 ) -> Result<(Stack, HostPathActions)> {
+    let (name, mode) = (&project.project_name, stack_args.project_files.unwrap_or_default());
     let mut stored = volumes.clone();
     stored.retain(|_, volume| local_files::host_path(volume).is_none());
-    let mut draft = local_files::to_stack(project, &stored).map_err(project::to_failure)?;
+    let context = LocalContext::new(project, &stored).map_err(project::to_failure)?;
+    let mut draft = Stack::new(project, &context).map_err(project::to_failure)?;
+    let is_ci = stack_args.project_files.is_none() && record::is_ci_job();
+    draft.project.is_from_ci = record::is_from_ci(client, name, &draft, volumes).await?.unwrap_or(is_ci);
     // A preview gets copies, because the real paths may hold the data of the original.
     if draft.project_paths.is_empty() || project.preview.is_some() {
-        return Ok((draft, HostPathActions::default()));
+        check_readable(&context, |_| true)?;
+        draft.stated_storage.retain(|_, storage| *storage != PathStorage::Direct);
+        return record::record_paths(&mut draft, volumes).map(|()| (draft, HostPathActions::default()));
     }
     deploy_request::scale(&mut draft, &stack_args.scale)?;
-    let cluster = ClusterSnapshot::read(client, &draft).await?;
-    let node = find_node(client, &cluster, &draft, volumes, stack_args.project_files).await?;
-    let (mut host_paths, mut directories) = (BTreeMap::new(), BTreeMap::new());
-    let (mut actions, mut notes) = (HostPathActions::default(), Vec::new());
+    let cluster = ClusterSnapshot::read(client, name, &draft).await?;
+    let node = find_node(client, &cluster, &draft, volumes, mode).await?;
+    let mut temporary = record::writable_directories(project, &draft);
+    temporary.retain(|it| {
+        is_ci
+            && draft.project.is_from_ci
+            && node.is_some()
+            && !cluster.is_uploaded(&draft, &draft.project_paths[it])
+    });
     let planner =
-        HostPathPlanner { cluster: &cluster, draft: &draft, volumes, node, mode: stack_args.project_files };
-    let obstacles = node.map(|node| cluster.mount_blockers(&draft, volumes, node)).unwrap_or_default();
-    for (source, path) in &draft.project_paths {
-        let existing = volumes.get(&path.dedicated_volume);
-        let is_deployed = existing
-            .and_then(|it| it.directory.as_ref())
-            .zip(node)
-            .is_some_and(|(it, node)| it.node_id == node.id);
-        let direct_path = fallback::DirectPath::new(&draft, source, &path.dedicated_volume, is_deployed);
-        let facts = planner.collect_path_facts(source, path, obstacles.get(source));
-        let choice = planner.choose(client, facts, path, &direct_path).await?;
-        notes.extend(planner.choice_note(path, &choice));
-        if let (MountChoice::Direct, Some(node)) = (&choice, node) {
-            let directory = volume_directory(node, source)?;
-            if let Some(volume) = existing
-                && planner.check_existing_volume(path, volume, &directory)?
-            {
-                actions.remounted_services.extend(path.mounts.iter().map(|(service, _)| service.clone()));
-            }
-            host_paths.insert(
-                path.dedicated_volume.clone(),
-                LocalPathKind::HostBacked { is_file: directory.is_file },
-            );
-            directories.insert(path.dedicated_volume.clone(), directory);
-            actions.direct_paths.push(direct_path);
-        } else if let (MountChoice::RemoteHostPath | MountChoice::MovedVolume, Some(kept)) =
-            (&choice, existing)
-        {
-            host_paths.extend(local_files::host_path(kept).map(|local| (kept.name.clone(), local)));
+        HostPathPlanner { cluster: &cluster, draft: &draft, volumes, node, mode, temporary: &temporary };
+    check_readable(&context, |source| planner.may_prefer_upload(source))?;
+    let PathPlan { host_paths, directories, mut actions, notes } = planner.plan(client).await?;
+    for name in draft.project_paths.values().map(|path| &path.dedicated_volume) {
+        if !host_paths.contains_key(name) && !stored.contains_key(name) {
+            volumes.remove(name);
         }
     }
-    for path in draft.project_paths.values().filter(|path| !host_paths.contains_key(&path.dedicated_volume)) {
-        if !stored.contains_key(&path.dedicated_volume) {
-            volumes.remove(&path.dedicated_volume);
-        }
-    }
-    let mut stack = local_files::to_stack_with(project, volumes, &host_paths).map_err(project::to_failure)?;
+    let mut context = LocalContext::new(project, volumes).map_err(project::to_failure)?;
+    context.host_paths = host_paths;
+    context.decided.extend(temporary.into_iter().map(|source| (source, PathStorage::Volume)));
+    let mut stack = Stack::new(project, &context).map_err(project::to_failure)?;
     actions.missing_dirs = assign_host_paths(&mut stack, directories);
     stack.notes.extend(notes);
+    stack.project = draft.project;
+    stack.project.files.extend(node.iter().flat_map(|_| record::compose_files(&project.application)));
+    record::record_paths(&mut stack, volumes)?;
+    check_readable(&context, |source| {
+        stack.project_paths.get(source).is_some_and(|it| it.volume.as_ref() == Some(&it.dedicated_volume))
+    })?;
     Ok((stack, actions))
+}
+
+/// Fails if the storage of a directory `depends` on a repository that cannot be read.
+fn check_readable(context: &LocalContext<'_>, depends: impl Fn(&str) -> bool) -> Result<()> {
+    let Some((path, error)) = context.unreadable.take().into_iter().find(|(path, _)| depends(path)) else {
+        return Ok(());
+    };
+    let path = super::seed_volumes::display_path(&path);
+    Err(Failure::failed(format!("cannot tell whether git tracks {path}, which decides where it is stored")).cause(error)
+.hint(format!("install git or repair the repository, or state volume or upload in the Compose file, e.g. `x-swarm: {{storage: {{{path}: volume}}}}`")))
+}
+
+#[derive(Default)]
+struct PathPlan {
+    /// The volumes that have or had a host path, by name. `directories` has those on this client's node.
+    host_paths: BTreeMap<String, LocalPathKind>,
+    directories: BTreeMap<String, VolumeHostPath>,
+    actions: HostPathActions,
+    notes: Vec<Note>,
 }
 
 /// Assigns the host paths to their volumes. Returns the mounted directories in these volumes that do not exist.
@@ -151,7 +165,7 @@ async fn find_node<'a>(
     let mut node = None;
     if mode != ProjectFiles::Upload && cluster.allows_host_paths {
         let paths: Vec<&str> = draft.project_paths.keys().map(String::as_str).collect();
-        node = local_node::find(client, cluster.nodes_by_preference(draft, volumes), &paths).await;
+        node = local_node::find(client, cluster.nodes_by_preference(draft, volumes), &paths).await?;
     }
     if node.is_none() && mode == ProjectFiles::Direct {
         return Err(Failure::failed("cannot mount the project's files directly (--project-files direct)")
@@ -171,9 +185,82 @@ struct HostPathPlanner<'a> {
     volumes: &'a Volumes,
     node: Option<&'a v1::Node>,
     mode: ProjectFiles,
+    /// The writable directories of a CI job's checkout, which become volumes.
+    temporary: &'a [String],
 }
 
 impl HostPathPlanner<'_> {
+    async fn plan(&self, client: &Client) -> Result<PathPlan> {
+        let mut plan = PathPlan::default();
+        let obstacles = self
+            .node
+            .map(|node| self.cluster.mount_blockers(self.draft, self.volumes, node))
+            .unwrap_or_default();
+        for (source, path) in &self.draft.project_paths {
+            let (name, existing) = (&path.dedicated_volume, self.volumes.get(&path.dedicated_volume));
+            let facts = self.collect_path_facts(source, path, obstacles.get(source));
+            let is_deployed = facts.storage == CurrentStorage::HostPath { is_on_this_node: true };
+            let direct_path = fallback::DirectPath::new(self.draft, source, name, is_deployed);
+            let choice = self.choose(client, facts, path, &direct_path).await?;
+            plan.notes.extend(self.choice_note(path, &choice));
+            match (choice, self.node, existing.and_then(local_files::host_path)) {
+                (MountChoice::Direct, Some(node), _) => {
+                    let directory = volume_directory(node, source)?;
+                    if existing
+                        .map_or(Ok(false), |volume| self.check_existing_volume(path, volume, &directory))?
+                    {
+                        plan.actions
+                            .remounted_services
+                            .extend(path.mounts.iter().map(|(service, _)| service.clone()));
+                    }
+                    plan.host_paths
+                        .insert(name.clone(), LocalPathKind::HostBacked { is_file: directory.is_file });
+                    plan.directories.insert(name.clone(), directory);
+                    plan.actions.direct_paths.push(direct_path);
+                }
+                (MountChoice::RemoteHostPath | MountChoice::MovedVolume, _, Some(kind)) => {
+                    plan.host_paths.insert(name.clone(), kind);
+                }
+                // The path has outgrown an upload, and the services would get the files of its former host path.
+                (_, _, Some(_)) if path.volume.as_ref() == Some(name) => {
+                    return Err(Failure::failed(format!(
+                        "{} can no longer be uploaded, and volume {name} has an older version of it",
+                        path.display_path
+                    ))
+                    .hint(format!("swarmctl volume rm {name} && swarmctl up")));
+                }
+                _ => {}
+            }
+        }
+        Ok(plan)
+    }
+
+    /// Whether a new path would be uploaded instead of mounted, if git tracks it.
+    fn may_prefer_upload(&self, source: &str) -> bool {
+        let path = self
+            .draft
+            .project_paths
+            .get(source)
+            .filter(|it| !self.volumes.contains_key(&it.dedicated_volume));
+        path.filter(|_| self.temporary.is_empty()).is_some_and(|path| {
+            let mut services = path.mounts.iter().filter_map(|(service, _)| self.draft.services.get(service));
+            services.any(|it| self.cluster.upload_reason(&it.spec, path).is_some())
+        })
+    }
+
+    /// Directories that overlap must be stored alike, or their services would not see each other's files.
+    fn overlap_blocker(&self, source: &str) -> Option<String> {
+        let source = Some(Path::new(source))
+            .filter(|it| !it.is_file() && !self.draft.stated_storage.contains_key(source))?;
+        if self.temporary.iter().any(|it| source.starts_with(it) || Path::new(it).starts_with(source)) {
+            return Some("CI is set, and a job's checkout is usually deleted; to mount it anyway, deploy a new stack with --project-files direct".to_owned());
+        }
+        let mut stated = self.draft.stated_storage.iter();
+        stated
+            .any(|(path, storage)| *storage == PathStorage::Volume && source.starts_with(path))
+            .then(|| "x-swarm.storage puts its parent directory in a volume".to_owned())
+    }
+
     /// Uploads a path that has changed since its services failed over. Unlike fallback files, an upload is part of the
     /// spec, so the change is planned, rolled out and rolled back.
     async fn choose(
@@ -205,21 +292,25 @@ impl HostPathPlanner<'_> {
     fn collect_path_facts(&self, source: &str, path: &ProjectPath, obstacle: Option<&String>) -> PathFacts {
         let outer = path.volume.as_ref().and_then(|name| self.volumes.get(name));
         let storage = match self.volumes.get(&path.dedicated_volume) {
-            Some(v1::Volume { directory: Some(directory), .. }) => PathStorage::HostPath {
+            Some(v1::Volume { directory: Some(directory), .. }) => CurrentStorage::HostPath {
                 is_on_this_node: self.node.is_some_and(|node| node.id == directory.node_id),
             },
-            Some(volume) if local_files::host_path(volume).is_some() => PathStorage::MovedVolume,
-            Some(_) => PathStorage::Volume,
-            None if outer.is_some() => PathStorage::ParentVolume,
-            None => PathStorage::NotStored,
+            Some(volume) if local_files::host_path(volume).is_some() => CurrentStorage::MovedVolume,
+            Some(_) => CurrentStorage::Volume,
+            None if outer.is_some() => CurrentStorage::ParentVolume,
+            None => CurrentStorage::NotStored,
         };
         PathFacts {
             storage,
+            stated: self.draft.stated_storage.get(source).copied(),
             is_on_node: self.node.is_some(),
             is_direct_forced: self.mode == ProjectFiles::Direct,
             is_uploaded: self.cluster.is_uploaded(self.draft, path),
             can_lose_data: path.is_written || path.volume.is_some() || lost_data::is_placeholder(source),
-            mount_blocker: obstacle.cloned().or_else(|| self.cluster.deployer_mount_blocker(source)),
+            mount_blocker: self
+                .overlap_blocker(source)
+                .or(obstacle.cloned())
+                .or_else(|| self.cluster.deployer_mount_blocker(source)),
         }
     }
 
@@ -266,7 +357,9 @@ impl HostPathPlanner<'_> {
         new: &VolumeHostPath,
     ) -> Result<bool> {
         let Some(old) = &volume.directory else { return Ok(false) };
-        lost_data::check_path_change(&new.path, path, &old.path, self.mode == ProjectFiles::Direct)?;
+        let since = UNIX_EPOCH
+            + Duration::from_micros(volume.directory_since.max(volume.meta.map_or(0, |it| it.created_at)));
+        lost_data::check_path_change(&new.path, path, (&old.path, since), self.mode == ProjectFiles::Direct)?;
         if matches!(Path::new(&new.path).try_exists(), Ok(false)) {
             let is_running = volume.services.iter().any(|service| self.cluster.is_started(service));
             lost_data::check_missing_directory(&new.path, path, volume, is_running)?;

@@ -11,6 +11,7 @@ use super::progress::{FollowUntil, Rollout};
 use super::{print_changes, progress};
 use crate::cli::{ListArgs, WaitArgs};
 use crate::client::Client;
+use crate::commands::volume::trash::{Removal, undo_options};
 use crate::failure::{Failure, Result};
 use crate::output::{ANY_VALUE, Format, Row, filter, print, relative_time, rfc3339, time_ago};
 pub use down::down;
@@ -99,25 +100,36 @@ pub async fn roll_back(
     progress::follow(client, stack, &[], &rollout, started, wait).await.map(|()| ExitCode::SUCCESS)
 }
 
-pub async fn remove(client: &Client, name: &str, volumes: bool, wait: &WaitArgs) -> Result<()> {
+pub async fn remove(client: &Client, name: &str, volumes: bool, purge: bool, wait: &WaitArgs) -> Result<()> {
     let stack = client.stacks().get(v1::GetStackRequest { name: name.to_owned() }).await?.into_inner();
-    remove_stack(client, stack, volumes, wait).await?;
+    remove_stack(client, stack, volumes, purge, wait).await?;
     print_kept_volumes(client, name, wait).await
 }
 
-async fn remove_stack(client: &Client, stack: v1::Stack, volumes: bool, wait: &WaitArgs) -> Result<()> {
+async fn remove_stack(
+    client: &Client,
+    stack: v1::Stack,
+    volumes: bool,
+    purge: bool,
+    wait: &WaitArgs,
+) -> Result<()> {
     let name = stack.name.clone();
     let all = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
     let is_in_stack =
         |service: &v1::Service| service.spec.as_ref().is_some_and(|spec| stack.services.contains(&spec.name));
     let services = all.into_iter().filter(is_in_stack).collect();
-    let request = v1::RemoveStackRequest { name: name.clone(), volumes };
-    client.stacks().remove(request).await?;
+    let request = v1::RemoveStackRequest { name: name.clone(), volumes, undo: undo_options(purge) };
+    let mut before = super::seed_volumes::list_volumes(client).await?;
+    let changes = client.stacks().remove(request).await?.into_inner().changes;
+    let volumes =
+        changes.iter().filter(|it| it.kind == "volume").filter_map(|it| before.remove(&it.name)).collect();
+    let removal =
+        Removal { volumes, purge: purge || stack.preview.is_some(), quiet: wait.quiet, detach: wait.detach };
     if !wait.detach {
         progress::await_removal(client, stack, services, wait).await?;
     }
     println!("{name}");
-    Ok(())
+    removal.report(client).await
 }
 
 async fn print_kept_volumes(client: &Client, name: &str, wait: &WaitArgs) -> Result<()> {

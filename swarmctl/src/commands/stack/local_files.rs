@@ -2,6 +2,7 @@
 //!
 //! "Content" is uploaded with each deployment. "Data" initializes a volume once.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read};
@@ -10,8 +11,10 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use swarm_compose::Project;
-use swarm_compose::cluster::{ExistingVolume, LocalPathKind, Permissions, Stack, TranslationContext};
-use swarm_model::{FallbackFiles, FileKind};
+use swarm_compose::cluster::{
+    ExistingVolume, LocalPathKind, Permissions, Stack, TranslationContext, stated_storage,
+};
+use swarm_model::{FallbackFiles, FileKind, PathStorage};
 
 use super::seed_volumes::{FILES_LABEL, Volumes, can_sync};
 
@@ -29,16 +32,10 @@ const IGNORED_NAMES: [&str; 2] = [".DS_Store", "__pycache__"];
 pub fn to_stack(project: &Project, volumes: &Volumes) -> Result<Stack, swarm_compose::Error> {
     let mounted = volumes.values().filter(|volume| !volume.services.is_empty());
     let host_paths = mounted.filter_map(|volume| Some((volume.name.clone(), host_path(volume)?)));
-    to_stack_with(project, volumes, &host_paths.collect())
-}
-
-/// Like [`to_stack`], but the volumes in `host_paths` use a node's directory and get no upload.
-pub fn to_stack_with(
-    project: &Project,
-    volumes: &Volumes,
-    host_paths: &BTreeMap<String, LocalPathKind>,
-) -> Result<Stack, swarm_compose::Error> {
-    Stack::new(project, &LocalContext { volumes, host_paths })
+    Stack::new(
+        project,
+        &LocalContext { host_paths: host_paths.collect(), ..LocalContext::new(project, volumes)? },
+    )
 }
 
 /// Returns [`LocalPathKind::HostBacked`] for a volume that has a host path, or had one before it was moved.
@@ -48,22 +45,52 @@ pub fn host_path(volume: &swarm_proto::v1::Volume) -> Option<LocalPathKind> {
     is_file.map(|is_file| LocalPathKind::HostBacked { is_file })
 }
 
-struct LocalContext<'a> {
+pub struct LocalContext<'a> {
     volumes: &'a Volumes,
-    host_paths: &'a BTreeMap<String, LocalPathKind>,
+    /// The volumes that use a node's path, and so get no upload.
+    pub host_paths: BTreeMap<String, LocalPathKind>,
+    /// The paths whose storage does not depend on their files.
+    pub decided: BTreeMap<String, PathStorage>,
+    /// Collects the errors for the directories whose repository cannot be read. They are translated as volumes.
+    pub unreadable: RefCell<BTreeMap<String, String>>,
+}
+
+impl<'a> LocalContext<'a> {
+    pub fn new(project: &Project, volumes: &'a Volumes) -> Result<Self, swarm_compose::Error> {
+        Ok(Self {
+            volumes,
+            host_paths: BTreeMap::new(),
+            decided: stated_storage(project)?,
+            unreadable: RefCell::default(),
+        })
+    }
 }
 
 impl TranslationContext for LocalContext<'_> {
     fn classify_path(&self, path: &str, is_written: bool) -> LocalPathKind {
-        classify_path(path, is_written)
+        match self.decided.get(path) {
+            Some(PathStorage::Volume) if Path::new(path).is_file() => {
+                LocalPathKind::DataFile { reason: "listed in x-swarm.storage" }
+            }
+            Some(PathStorage::Volume) => classify_path(path, true),
+            Some(PathStorage::Upload) => classify_path(path, false),
+            Some(PathStorage::Direct) | None => classify_path(path, is_written),
+        }
     }
 
     fn tracked_files(&self, path: &str) -> Option<LocalPathKind> {
-        classify_git_directory(path).ok()
+        if self.decided.contains_key(path) {
+            return None;
+        }
+        let classified = classify_git_directory(path);
+        classified
+            .map_err(|error| self.unreadable.borrow_mut().insert(path.to_owned(), error.to_string()))
+            .ok()?
+            .ok()
     }
 
     fn classify_encoded_text(&self, path: &str) -> Option<LocalPathKind> {
-        classify_encoded_text(path)
+        classify_encoded_text(path).filter(|_| !self.decided.contains_key(path))
     }
 
     fn can_sync(&self, path: &str) -> bool {
@@ -85,16 +112,18 @@ impl TranslationContext for LocalContext<'_> {
 /// Returns why a directory becomes a volume instead of an upload. `None` if uploadable or marked by `.gitkeep`.
 pub fn implicit_data_reason(path: &str) -> Option<String> {
     let has_placeholder = PLACEHOLDER_FILES.iter().any(|name| Path::new(path).join(name).exists());
-    classify_git_directory(path).err().filter(|_| !has_placeholder)
+    classify_git_directory(path).ok()?.err().filter(|_| !has_placeholder)
 }
 
 /// Returns a Git-tracked directory as content.
 ///
-/// The error is the reason why the directory is data instead, usually a sign that a service writes to it.
-fn classify_git_directory(path: &str) -> Result<LocalPathKind, String> {
+/// The inner error is the reason why the directory is data instead, usually a sign that a service writes to it.
+fn classify_git_directory(path: &str) -> io::Result<Result<LocalPathKind, String>> {
     let has = |path: &str, names: &[&str]| path.split('/').any(|name| names.contains(&name));
     let mut listing = UploadListing::default();
-    listing.add_directory(Path::new(path), "")?;
+    if let Err(reason) = listing.add_directory(Path::new(path), "") {
+        return Ok(Err(reason));
+    }
     let UploadListing { mut files, empty_directory, .. } = listing;
     files.retain(|(file, _)| !has(file, &IGNORED_NAMES));
     let is_sign = |file: &&String| {
@@ -104,19 +133,22 @@ fn classify_git_directory(path: &str) -> Result<LocalPathKind, String> {
             || is_database(&Path::new(path).join(file))
     };
     if let Some(sign) = files.iter().map(|(file, _)| file).find(is_sign) {
-        return Err(format!("the directory contains {sign}, which suggests that a service writes to it"));
+        return Ok(Err(format!("the directory contains {sign}, which suggests that a service writes to it")));
     }
-    if git_files(path, &["--cached"])?.is_empty() {
-        return Err("the directory contains no files tracked by git".to_owned());
+    if let Some(empty) = empty_directory.filter(|_| !files.is_empty()) {
+        return Ok(Err(format!("the directory contains the empty directory {empty}")));
+    }
+    let has_repository = fs::canonicalize(path)?
+        .ancestors()
+        .any(|it| it.join(".git").is_file() || it.join(".git/HEAD").exists());
+    if files.is_empty() || !has_repository || git_files(path, &["--cached"])?.is_empty() {
+        return Ok(Err("the directory contains no files tracked by git".to_owned()));
     }
     let ignored = git_files(path, &["--others", "--ignored", "--exclude-standard"])?;
-    match (ignored.iter().find(|file| !has(file, &IGNORED_NAMES)), empty_directory) {
-        (Some(file), _) => Err(format!("the directory contains {file}, which git ignores")),
-        (None, Some(empty_directory)) => {
-            Err(format!("the directory contains the empty directory {empty_directory}"))
-        }
-        (None, None) => Ok(LocalPathKind::UploadedDirectory(files)),
-    }
+    Ok(match ignored.iter().find(|file| !has(file, &IGNORED_NAMES)) {
+        Some(file) => Err(format!("the directory contains {file}, which git ignores")),
+        None => Ok(LocalPathKind::UploadedDirectory(files)),
+    })
 }
 
 fn is_database(path: &Path) -> bool {
@@ -125,14 +157,23 @@ fn is_database(path: &Path) -> bool {
         && &magic == b"SQLite format 3\0"
 }
 
-fn git_files(directory: &str, flags: &[&str]) -> Result<Vec<String>, String> {
-    // Disables `core.fsmonitor`, with which a repository's configuration could run an arbitrary program.
-    let list = ["-C", directory, "-c", "core.fsmonitor=false", "ls-files", "-z"];
-    let output = Command::new("git").args(list).args(flags).stdin(Stdio::null()).output();
-    let output = output.map_err(|error| format!("cannot run git: {error}"))?;
+fn git_files(directory: &str, flags: &[&str]) -> io::Result<Vec<String>> {
+    let mut git = Command::new("git");
+    // With `core.fsmonitor`, a repository could run any program. The rest makes the result the same for every user.
+    let settings = ["core.fsmonitor=false", "core.excludesFile=/dev/null", "safe.directory=*"];
+    git.args(["-C", directory])
+        .args(settings.iter().flat_map(|it| ["-c", it]))
+        .args(["ls-files", "-z"])
+        .args(flags);
+    git.env_remove("GIT_DIR").env_remove("GIT_WORK_TREE").env_remove("GIT_INDEX_FILE");
+    let output = git.env("GIT_DISCOVERY_ACROSS_FILESYSTEM", "1").stdin(Stdio::null()).output();
+    let output = output.map_err(|error| io::Error::other(format!("cannot run git: {error}")))?;
     if !output.status.success() {
         let stderr = String::from_utf8_lossy(&output.stderr);
-        return Err(format!("git ls-files failed: {}", stderr.lines().next().unwrap_or_default()));
+        return Err(io::Error::other(format!(
+            "git ls-files failed: {}",
+            stderr.lines().next().unwrap_or_default()
+        )));
     }
     Ok(String::from_utf8_lossy(&output.stdout).split_terminator('\0').map(str::to_owned).collect())
 }
@@ -164,7 +205,7 @@ pub fn classify_path(path: &str, is_written: bool) -> LocalPathKind {
     match listing.add_directory(Path::new(path), "") {
         Ok(()) => LocalPathKind::UploadedDirectory(listing.files),
         Err(reason) => LocalPathKind::DataDirectory {
-            reason: format!("; the directory is not uploaded with each deployment: {reason}"),
+            reason: format!("; up copies its changes there, because {reason}"),
         },
     }
 }
@@ -289,7 +330,8 @@ mod tests {
         for name in ["html/new", "html/.DS_Store", "postgres/PG_VERSION"] {
             write(name, "x");
         }
-        let Ok(LocalPathKind::UploadedDirectory(files)) = classify_git_directory(&path("html")) else {
+        let Ok(LocalPathKind::UploadedDirectory(files)) = classify_git_directory(&path("html")).unwrap()
+        else {
             panic!("it is content")
         };
         assert_eq!(files.iter().map(|(name, _)| name).collect::<Vec<_>>(), ["index", "new"]);
@@ -300,12 +342,12 @@ mod tests {
             ("seeded", "the directory contains app.sqlite, which suggests that a service writes to it"),
             ("site", "the directory contains the empty directory logs"),
         ] {
-            assert_eq!(classify_git_directory(&path(data)), Err(why.to_owned()));
+            assert_eq!(classify_git_directory(&path(data)).unwrap(), Err(why.to_owned()));
             assert_eq!(implicit_data_reason(&path(data)).is_none(), data == "uploads");
         }
         assert!(
-            classify_git_directory(&path(".")).is_err()
-                && classify_git_directory(&path("html/index")).is_err()
+            classify_git_directory(&path(".")).unwrap().is_err()
+                && classify_git_directory(&path("html/index")).unwrap().is_err()
         );
     }
 
@@ -365,7 +407,7 @@ mod tests {
         rustix::fs::mkfifoat(rustix::fs::CWD, path("conf/pipe"), rustix::fs::Mode::RUSR).expect("made");
         assert_eq!(
             classify_path(&path("conf"), false),
-            data("; the directory is not uploaded with each deployment: pipe is not a regular file")
+            data("; up copies its changes there, because pipe is not a regular file")
         );
     }
 }

@@ -23,10 +23,11 @@ pub async fn run(client: &Client, project: ProjectArgs, args: &ComposeRunArgs) -
     let (name, command) =
         args.words.split_first().ok_or_else(|| Failure::usage("a service name is required"))?;
     let project_files = match project.preview {
-        Some(_) => ProjectFiles::Upload,
+        Some(_) => Some(ProjectFiles::Upload),
         None => ProjectFiles::from_environment().map_err(Failure::usage)?,
     };
-    let run_mounts = mounts::resolve_mounts(client, name, &args.volume, project_files).await?;
+    let run_mounts =
+        mounts::resolve_mounts(client, name, &args.volume, project_files.unwrap_or_default()).await?;
     let volumes_before = super::seed_volumes::list_volumes(client).await?;
     let stack_args = StackSpecArgs {
         project: ProjectArgs { run_mounts, ..project },

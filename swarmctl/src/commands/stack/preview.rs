@@ -191,7 +191,7 @@ impl Reservation {
         let found = client.stacks().get(v1::GetStackRequest { name: name.clone() }).await;
         if found.is_ok_and(|stack| stack.get_ref().services.is_empty()) {
             // Ignore errors, because the stack expires anyway.
-            let _ = client.stacks().remove(v1::RemoveStackRequest { name, volumes: true }).await;
+            let _ = client.stacks().remove(v1::RemoveStackRequest { name, volumes: true, undo: None }).await;
         }
     }
 }

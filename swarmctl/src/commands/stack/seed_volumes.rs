@@ -5,6 +5,7 @@ mod archive;
 mod checks;
 mod detect;
 pub mod edits;
+mod mirror;
 mod record;
 mod snapshot;
 mod stamp;
@@ -169,7 +170,10 @@ pub async fn find_volume_seeds(
             continue;
         }
         let scan = PathScan::new(Some(Path::new(&path)), workspace.location_hash, UploadStamp::default());
-        let stamp = scan.map_err(|error| read_failure(&path, &error))?.current;
+        let mut stamp = scan.map_err(|error| read_failure(&path, &error))?.current;
+        if mirror::is_only_read(stack, &volume.name) && Path::new(&path).is_dir() {
+            stamp.full_upload = Some(mirror::describe(Path::new(&path), &missing_directories)?);
+        }
         let stats = if is_missing(Path::new(&path)) {
             DirectoryStats::default()
         } else {

@@ -90,6 +90,12 @@ impl Inventory {
         if volume.unregistered || volume.scope() == v1::VolumeScope::PerNode {
             return Err("it is a per-node or per-slot volume; use swarmctl volume restore".to_owned());
         }
+        if let Some(path) = volume.labels.get(Stack::PATH_LABEL).filter(|_| self.is_only_read(volume)) {
+            return Err(format!(
+                "services only read the project path {path}; to restore it: swarmctl volume restore --force {}",
+                volume.name
+            ));
+        }
         if target == source {
             return Ok(volume.name.clone());
         }
@@ -97,6 +103,13 @@ impl Inventory {
         let existing = by_name.clone().filter(|name| self.volume(name).is_some());
         let found = existing.or_else(|| self.mounted_alike(volume, target, source)).or(by_name);
         found.ok_or_else(|| format!("stack {source} has no corresponding volume"))
+    }
+
+    /// For a stack that is down, the last mounts decide.
+    fn is_only_read(&self, volume: &v1::Volume) -> bool {
+        let mut mounts =
+            self.specs.iter().flat_map(mounts).filter(|it| volume_name(it) == Some(&volume.name)).peekable();
+        if mounts.peek().is_some() { mounts.all(|mount| mount.read_only) } else { volume.was_only_read }
     }
 
     /// Finds the volume that the source's service of the same name mounts at the same path. This pairs anonymous volumes

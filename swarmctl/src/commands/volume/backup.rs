@@ -188,12 +188,15 @@ pub async fn restore(client: &Client, args: VolumeRestoreArgs) -> Result<()> {
         force: replace,
         empty: empty_volumes,
         yes: assume_yes,
+        purge,
         ..
     } = args;
     let identity = read_identity(identity.as_deref())?;
+    let undo = super::trash::undo_options(purge);
     let Some(name) = name else {
         let place = from.map(|from| parse_location(&from, &store)).transpose()?;
-        let template = v1::RestoreVolume { node, place, identity, replace, ..v1::RestoreVolume::default() };
+        let template =
+            v1::RestoreVolume { node, place, identity, replace, undo, ..v1::RestoreVolume::default() };
         return restore_lost::run_all(client, template, &empty_volumes, assume_yes).await;
     };
     let mut source = BackupSource { name, from, store, node };
@@ -201,8 +204,17 @@ pub async fn restore(client: &Client, args: VolumeRestoreArgs) -> Result<()> {
     let place = source.resolve_location(client, &of).await?;
     let name = source.name;
     let (node, place) = (source.node, Some(place));
-    let request =
-        v1::RestoreVolume { name: name.clone(), node, place, of, backup, replace, identity, staged: false };
+    let request = v1::RestoreVolume {
+        name: name.clone(),
+        node,
+        place,
+        of,
+        backup,
+        replace,
+        identity,
+        undo,
+        ..Default::default()
+    };
     let existing = find_existing(client, &name).await?;
     match &existing {
         Some(volume) if restore_lost::is_lost(volume) => {
@@ -247,6 +259,7 @@ pub async fn check_restorable(client: &Client, request: &v1::RestoreVolume) -> R
         identity,
         may_be_empty: false,
         restore_into: request.name.clone(),
+        together: request.together.clone(),
     };
     run_request(client, What::ListBackups(check), "verified").await.map(drop)
 }
@@ -285,6 +298,7 @@ pub(super) async fn run_request(client: &Client, action: What, verb: &str) -> Re
             Some(TaskReply::Begun(_)) => {}
             Some(TaskReply::Notice(notice)) => eprintln!("warning: {notice}"),
             Some(TaskReply::BackupProgress(progress)) => line.show(&format_progress(progress, verb), ""),
+            Some(TaskReply::TrashReceipt(receipt)) => super::trash::print_receipt(&receipt),
             Some(TaskReply::Backup(backup)) => found.push(backup),
             Some(TaskReply::Stderr(text)) => reason.push_str(&String::from_utf8_lossy(&text)),
             Some(TaskReply::Refused(refused)) => break Err(Failure::failed(refused.reason)),

@@ -5,6 +5,7 @@ use std::time::UNIX_EPOCH;
 
 use swarm_model::Stack;
 use swarm_proto::v1;
+use swarm_proto::v1::begin_task_stream::What;
 
 use super::super::exec::copy;
 use crate::client::Client;
@@ -22,7 +23,7 @@ pub async fn run(client: &Client, name: &str, path: Option<PathBuf>) -> Result<(
     let nodes = client.nodes().list(v1::ListNodesRequest {}).await?.into_inner().nodes;
     let mut nodes: Vec<&v1::Node> = nodes.iter().collect();
     nodes.sort_by_key(|node| node.id != volume.owner_id);
-    let node = local_node::find(client, nodes, &[&path]).await.ok_or_else(|| {
+    let node = local_node::find(client, nodes, &[&path]).await?.ok_or_else(|| {
         Failure::failed(format!("cannot convert volume {name}: no ready node has {path}"))
             .hint("run the command on a node, as an admin")
     })?;
@@ -33,9 +34,14 @@ pub async fn run(client: &Client, name: &str, path: Option<PathBuf>) -> Result<(
     if !volume.owner_id.is_empty() {
         let keep_as = format!("{path}.before-convert-{}", UNIX_EPOCH.elapsed().unwrap_or_default().as_secs());
         let directory = request.directory.clone();
-        copy::copy_volume_to_host(
+        copy::request(
             client,
-            v1::CopyVolumeToHost { name: name.to_owned(), directory, keep_as: keep_as.clone() },
+            What::CopyVolumeToHost(v1::CopyVolumeToHost {
+                name: name.to_owned(),
+                directory,
+                keep_as: keep_as.clone(),
+                undo: super::trash::undo_options(false),
+            }),
         )
         .await?;
         if Path::new(&keep_as).exists() {

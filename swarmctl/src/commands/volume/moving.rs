@@ -18,6 +18,7 @@ pub const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for the service to start on the new node.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
+#[derive(Default)]
 pub struct MoveOptions {
     pub name: String,
     pub node: String,

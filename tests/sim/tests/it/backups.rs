@@ -78,7 +78,7 @@ fn schedule_is_stored_with_its_volume_and_records_results() {
     assert_eq!(set_schedule(&mut world, None), Ok(None));
     world.command(note(None)).expect("nobody cares any more");
     set_schedule(&mut world, Some(backup_schedule(6, "/mnt/nas", ""))).expect("it is set");
-    world.command(RemoveVolume("data".to_owned())).expect("it is removed");
+    world.command(RemoveVolume::new("data".to_owned())).expect("it is removed");
     assert_eq!(world.query(ListBackupSchedules).expect("they are listed"), []);
 }
 

@@ -2,6 +2,7 @@
 
 mod project;
 mod rollbacks;
+mod unwritten;
 
 use std::sync::Arc;
 
@@ -43,6 +44,13 @@ const DEPLOYMENTS: &[(&str, &str, Result<&str, &str>)] = &[
     ("host/data:/data", "host/dbdata:/data", Ok("shop.dbdata:/data")),
     ("upload:/data", "./data:/data", Ok("shop.data:/data")),
     ("./data:/data", "external/shop.data:/data", Ok("shop.data:/data")),
+    // A parent or child of a stored path gets a volume of its own.
+    ("host/data-db:/db", "./data:/all", Err("shop.data-db")),
+    ("./data-db:/db", "host/data:/all", Err("shop.data-db")),
+    ("./data:/all", "./data-db:/db", Err("shop.data")),
+    ("host/data-db:/db", "host/data:/all", Ok("shop.data:/all")),
+    ("./data-db:/db", "./data:/all ./data-db:/all/db", Ok("shop.data:/all shop.data-db:/all/db")),
+    ("./data:/all", "./database:/db", Ok("shop.database:/db")),
     // An older client or another image omits an anonymous volume.
     ("image:/data", "", Ok("db_data:/data")),
     ("image:/data", "replicas=0", Ok("db_data:/data")),
@@ -78,7 +86,12 @@ fn running_stack(notation: &str) -> TestWorld {
 }
 
 fn remove_stack(world: &mut TestWorld, remove_volumes: bool) {
-    world.command(RemoveStack { name: "shop".to_owned(), remove_volumes }).expect("the stack is removed");
+    world
+        .command(RemoveStack {
+            name: "shop".to_owned(),
+            remove_volumes: remove_volumes.then(Default::default),
+        })
+        .expect("the stack is removed");
     world.run_until("the stack is gone", |world| world.query(ListStacks).expect("a list").is_empty());
 }
 

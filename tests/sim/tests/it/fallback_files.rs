@@ -177,7 +177,7 @@ fn a_moved_volume_replaces_the_fallback_files() {
 fn removing_the_stack_deletes_the_files() {
     let (mut world, _) = deployed(1, &[&reader("web")]);
     assert_eq!(volume(&mut world, VOLUME).volume.labels[Stack::LABEL], "shop");
-    world.command(RemoveStack { name: "shop".to_owned(), remove_volumes: false }).unwrap();
+    world.command(RemoveStack { name: "shop".to_owned(), remove_volumes: None }).unwrap();
     assert_eq!(volume(&mut world, VOLUME).volume.fallback_files, None);
 }
 

@@ -130,7 +130,12 @@ fn a_cluster_with_deployers_uses_only_allowed_paths() {
 fn deployers_have_the_permissions_of_a_bind_mount() {
     type Attempt = fn(&mut TestWorld, NodeId, NodeId) -> Result<(), ApiError>;
     fn access(world: &mut TestWorld, node: NodeId, visit: VolumeAccessKind) -> Result<(), ApiError> {
-        world.command(AccessVolume { volume: VOLUME_NAME.to_owned(), node, access: visit })
+        world.command(AccessVolume {
+            volume: VOLUME_NAME.to_owned(),
+            node,
+            access: visit,
+            allows_readers: false,
+        })
     }
     // Each row states whether an allowed path permits the attempt.
     let attempts: [(&str, bool, Attempt); 8] = [
@@ -220,7 +225,7 @@ fn a_rollback_does_not_recreate_a_removed_host_path_as_an_empty_volume() {
         (mount.kind, mount.read_only) = (swarm_model::MountKind::volume(name.to_owned()), true);
         deploy_and_wait(&mut world, &stack);
     }
-    world.command(swarm_manager_core::api::RemoveVolume(VOLUME_NAME.to_owned())).unwrap();
+    world.command(swarm_manager_core::api::RemoveVolume::new(VOLUME_NAME.to_owned())).unwrap();
     world.run_for(Duration::from_secs(5));
     let error = roll_back(&mut world, None).unwrap_err();
     assert!(format!("{error:?}").contains("was backed by a host path"), "{error:?}");

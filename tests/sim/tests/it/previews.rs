@@ -139,7 +139,7 @@ fn a_volume_that_another_service_uses_is_removed_after_that_service() {
     let (mut outsider, volume) = (specs::service("outsider", 1), format!("{PREVIEW}_data"));
     outsider.task.container.mounts = vec![specs::volume_mount(&volume, "/data")];
     world.create(&outsider);
-    let removal = world.command(RemoveStack { name: PREVIEW.to_owned(), remove_volumes: false }).unwrap();
+    let removal = world.command(RemoveStack { name: PREVIEW.to_owned(), remove_volumes: None }).unwrap();
     assert_eq!(removal.warnings, [format!("volume {volume} will be removed when it is no longer in use")]);
     world.run_for(TTL / 4);
     assert!(names(&mut world).contains(&volume));
@@ -195,7 +195,7 @@ fn a_preview_uses_nothing_outside_itself() {
 #[test]
 fn a_preview_and_a_regular_stack_never_replace_each_other() {
     let mut world = world_with_shop();
-    let (spec, remove) = (stack(PREVIEW), RemoveStack { name: PREVIEW.to_owned(), remove_volumes: false });
+    let (spec, remove) = (stack(PREVIEW), RemoveStack { name: PREVIEW.to_owned(), remove_volumes: None });
     let error = |world: &mut TestWorld, request: DeployStack| world.command(request).unwrap_err().to_string();
     world.command(preview(&spec)).unwrap();
     assert!(error(&mut world, deploy_request(&spec)).contains("is a preview of shop"));

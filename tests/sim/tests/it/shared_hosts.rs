@@ -45,7 +45,7 @@ pub fn run(world: &mut TestWorld, command: &str) -> Result<Vec<String>, ApiError
             let stack = specs::stack(stack, &services.iter().collect::<Vec<_>>());
             world.command(deploy_request(&stack)).map(|view| view.warnings)
         }
-        "down" => world.command(RemoveStack { name, remove_volumes: false }).map(|view| view.warnings),
+        "down" => world.command(RemoveStack { name, remove_volumes: None }).map(|view| view.warnings),
         "rollback" => {
             let request = RollbackStack {
                 name,

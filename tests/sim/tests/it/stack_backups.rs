@@ -123,7 +123,12 @@ fn a_schedule_keeps_its_secret_until_its_volume_is_removed() {
     let mut world = TestWorld::with_agents(4803, 1, 1);
     for remove_volumes in [false, true] {
         deploy(&mut world, Some(schedule("s3://bucket", 6)));
-        world.command(RemoveStack { name: "shop".to_owned(), remove_volumes }).unwrap();
+        world
+            .command(RemoveStack {
+                name: "shop".to_owned(),
+                remove_volumes: remove_volumes.then(Default::default),
+            })
+            .unwrap();
         world.run_until("the stack is removed", |world| world.query(ListStacks).unwrap().is_empty());
         let secret = world.query(GetFile(FileKind::Secret, "shop_s3".to_owned()));
         assert_eq!(secret.is_ok(), !remove_volumes);

@@ -124,7 +124,9 @@ fn a_deployment_of_some_services_keeps_the_other_volumes_in_the_stack() {
     let mut part = shop(&services[..1]);
     part.services[0].task.force_update += 1;
     world.command(DeployStack { keep_removed: true, ..deploy_request(&part) }).unwrap();
-    let removal = world.command(RemoveStack { name: "shop".to_owned(), remove_volumes: true }).unwrap();
+    let removal = world
+        .command(RemoveStack { name: "shop".to_owned(), remove_volumes: Some(Default::default()) })
+        .unwrap();
     assert_eq!(removal.changes.iter().filter(|change| change.kind.to_string() == "volume").count(), 2);
 }
 

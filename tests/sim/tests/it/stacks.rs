@@ -258,7 +258,10 @@ fn deployment_can_move_ports_between_services() {
 fn a_removed_stack_leaves_its_data_alone() {
     let mut world = TestWorld::with_agents(206, 1, 2);
     deploy_and_wait(&mut world, &shop());
-    let remove = |remove_volumes| RemoveStack { name: "shop".to_owned(), remove_volumes };
+    let remove = |remove_volumes: bool| RemoveStack {
+        name: "shop".to_owned(),
+        remove_volumes: remove_volumes.then(Default::default),
+    };
     world.command(remove(false)).expect("it is done");
     assert_eq!(get(&mut world).stack.status.state, StackState::Removing);
     // An immediate redeployment reuses the objects that are not deleted yet.

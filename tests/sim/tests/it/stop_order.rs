@@ -56,7 +56,7 @@ fn deployed_cluster(stack: &StackSpec, managers: usize, agents: usize) -> TestWo
 fn stop_services(world: &mut TestWorld, verb: StopCommand, graph: Graph) {
     match verb {
         StopCommand::Down => drop(
-            world.command(RemoveStack { name: "shop".to_owned(), remove_volumes: false }).expect("it exists"),
+            world.command(RemoveStack { name: "shop".to_owned(), remove_volumes: None }).expect("it exists"),
         ),
         StopCommand::Stop => {
             for name in graph.iter().map(|(name, ..)| full_name(name)) {

@@ -113,9 +113,9 @@ fn a_volume_that_a_slot_may_mount_is_not_removed() {
         create_volume(&mut world, name, 0);
     }
     for name in ["db-main", "web-1"] {
-        world.command(RemoveVolume(name.to_owned())).unwrap();
+        world.command(RemoveVolume::new(name.to_owned())).unwrap();
     }
-    let text = world.command(RemoveVolume("db-1".to_owned())).unwrap_err().to_string();
+    let text = world.command(RemoveVolume::new("db-1".to_owned())).unwrap_err().to_string();
     assert!(text.contains("volume db-1 is used by db"), "{text}");
 }
 
@@ -180,7 +180,7 @@ fn a_removed_volume_is_deleted_wherever_it_is_and_its_name_is_taken_until_then()
     let mut world = TestWorld::with_agents(86, 1, 3);
     let spec = with_volumes("cache", 3, &["data"]);
     world.run_service(&spec, 3);
-    let remove = || RemoveVolume("data".to_owned());
+    let remove = || RemoveVolume::new("data".to_owned());
     let text = world.command(remove()).unwrap_err().to_string();
     assert!(text.contains("volume data is used by cache"), "{text}");
     let node: NodeId = world.running("cache")[0].task.node.expect("it runs");
@@ -219,7 +219,7 @@ fn existing_volume_keeps_its_scope_and_labels() {
     assert_eq!(volume(&mut world, "data").volume.labels, labels);
     world.command(RemoveService("web".to_owned())).unwrap();
     // The removal must succeed even while the service's tasks are still stopping.
-    world.command(RemoveVolume("data".to_owned())).unwrap();
+    world.command(RemoveVolume::new("data".to_owned())).unwrap();
     world.run_until("it is gone", |world| is_deleted(world, "data"));
 }
 

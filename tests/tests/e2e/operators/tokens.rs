@@ -69,3 +69,26 @@ fn a_token_works_without_files_through_a_follower_until_it_is_revoked() {
     run(&admin, "service ls").assert_exit(5, "was revoked");
     cluster.finish();
 }
+
+#[test]
+fn removed_data_can_be_recovered_only_in_its_scope() {
+    let cluster = Cluster::start(1).with_busybox();
+    let host = cluster.address(1).to_string();
+    let run = |token: &str, arguments: &str| Output::of(&mut job(&cluster, token, &host, arguments));
+    let [owner, wider, other] = ["owner --stack shop", "wider --stack 'sh*'", "other --stack blog"]
+        .map(|it| cluster.ctl_ok(&format!("token create {it}")));
+    run(&owner, "volume create shop_db").assert_code(0);
+    cluster.ctl_ok("run --mount source=shop_db,target=/db busybox:1 touch /db/orders");
+    cluster.wait_stdout("volume ls -q --filter dangling=true", |it| it.contains("shop_db"));
+    run(&owner, "volume rm shop_db").assert_exit(0, "to undo: swarmctl volume undo");
+    for token in [wider, other, cluster.ctl_ok("token create later --stack shop")] {
+        assert!(!run(&token, "volume trash --purge --force").stdout.contains("shop"));
+        run(&token, "volume undo shop_db").assert_error("the trash has no data");
+    }
+    run(&owner, "volume undo --stack shop").assert_code(0);
+    assert!(run(&owner, "volume export shop_db").stdout.contains("orders"));
+    cluster.ctl_ok("cluster update --trash-retention 0");
+    run(&owner, "volume rm shop_db").assert_exit(0, "was purged");
+    cluster.ctl("volume undo shop_db").assert_error("the trash has no data");
+    cluster.finish();
+}

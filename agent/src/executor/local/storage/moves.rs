@@ -157,7 +157,12 @@ fn send_volume(
     // The volume's directory may not exist yet if no task has mounted it.
     let unreadable = |error: io::Error| MoveFailure::Permanent(error.to_string());
     let volume = match source {
-        Some(source) => ReadableVolume::open(source, storage.volumes.directory()),
+        Some(source) => storage
+            .volumes
+            .trash()
+            .await_settled(&key.volume)
+            .and_then(|()| storage.node.runtime.check_disk_mounted(source.path.as_ref()))
+            .and_then(|()| ReadableVolume::open(source, storage.volumes.directory())),
         None => storage.volumes.open(&key.volume).map(ReadableVolume::from_store),
     };
     let volume = volume.map_err(unreadable)?;

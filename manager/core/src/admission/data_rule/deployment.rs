@@ -11,6 +11,7 @@ use swarm_model::{
 };
 
 use super::errors::{self, DataLoss, DataLossCause};
+use super::project_paths::misses_stored_files;
 use super::{
     anonymous_volume_owner, auto_created_volume, has_several_tasks, is_auto_created, is_below, mount_at,
     mounts_of_removed_services, mounts_volume, replaced_bind_warnings, storage_key, volume_name,
@@ -63,6 +64,9 @@ pub(in crate::admission) fn protect_data(
             }
         }
         hiding.extend(comparison.volumes_hiding_data(spec));
+    }
+    if losses.is_empty() {
+        losses.extend(request.spec.services.iter().flat_map(|spec| comparison.losses_by_overlap(spec)));
     }
     if !losses.is_empty() {
         return Err(errors::deployment_error(&losses, request.client.supported_format.is_some()));
@@ -213,7 +217,8 @@ impl<'a> MountComparison<'a> {
     fn is_hidden_by_file(&self, spec: &ServiceSpec, old: &Mount, volume: &Volume) -> bool {
         let prefix = format!("{}.", self.request.spec.name);
         let mut sizes = volume.nodes.iter().filter_map(|node| self.reports.size(*node, &volume.name));
-        let is_written = sizes.any(|size| size.bytes > 0);
+        // Nodes do not measure host paths.
+        let is_written = volume.host_path.is_some() || sizes.any(|size| size.bytes > 0);
         spec.task.container.files.iter().any(|usage| {
             matches!(&usage.target, FileTarget::Path { path, .. } if Path::new(path) == Path::new(&old.target))
                 && usage.file.name.starts_with(&prefix)
@@ -271,6 +276,24 @@ impl<'a> MountComparison<'a> {
                 };
                 losses.extend(orphaned.into_iter().map(loss));
             }
+        }
+        losses
+    }
+
+    /// Detects a new volume for a parent or child of a project path that services have written to in another volume.
+    fn losses_by_overlap(&self, spec: &ServiceSpec) -> Vec<DataLoss> {
+        let mut losses = Vec::new();
+        for mount in &spec.task.container.mounts {
+            let Some(new) = self.requested_volume(mount).filter(|it| self.store.volume(&it.name).is_none())
+            else {
+                continue;
+            };
+            let mut stored = self.previous_mounts.values().flat_map(|mounts| self.protected_mounts(mounts));
+            let missed =
+                stored.find(|(old, volume)| !old.read_only && misses_stored_files(spec, new, volume));
+            losses.extend(
+                missed.map(|(_, volume)| DataLoss::new(&spec.name, mount, volume, DataLossCause::Overlap)),
+            );
         }
         losses
     }

@@ -14,6 +14,8 @@ const MAX_LISTED_PATHS: usize = 6;
 pub(super) enum DataLossCause {
     /// The service now mounts a different path of the Compose project.
     OtherPath,
+    /// The service mounts a parent or child of the path that the volume stores, and would get a separate volume for it.
+    Overlap,
     /// An upload of the Compose project's local files would replace the volume.
     Uploaded,
     /// Each task would get its own anonymous volume. The text is the reason, e.g. "has several replicas".
@@ -39,6 +41,12 @@ impl DataLoss {
             DataLossCause::OtherPath => (
                 format!("that volume stores {path}, but the service now mounts another project path"),
                 format!("restore the previous path in the Compose file, or {}", by_name(target)),
+            ),
+            DataLossCause::Overlap => (
+                format!(
+                    "that volume stores {path}, and the overlapping project path would be stored separately"
+                ),
+                format!("also mount {path} itself in that service"),
             ),
             DataLossCause::Uploaded => (
                 format!("that volume stores {path}, but the service would get an upload of the local files"),

@@ -15,12 +15,12 @@ use crate::admission::file::{CreateFile, RemoveFile, UpdateFile};
 use crate::admission::move_volume::MoveVolume;
 use crate::admission::network::{CreateNetwork, RemoveNetwork};
 use crate::admission::relocate::RelocateService;
-use crate::admission::remove_copy::RemoveCopy;
+use crate::admission::remove_volume::{RemoveCopy, RemoveVolume};
 use crate::admission::rollback::{RollbackService, rollback_target};
 use crate::admission::service::{CreateService, RemoveService, UpdateService};
 use crate::admission::stack::{DeployStack, RemoveStack, RollbackStack, StackSpec};
 use crate::admission::task_access::RecordTaskAccess;
-use crate::admission::volume::{AccessVolume, CreateVolume, RemoveVolume, UpdateVolume, VolumeAccessKind};
+use crate::admission::volume::{AccessVolume, CreateVolume, UpdateVolume, VolumeAccessKind};
 use crate::views::{ApiError, ResourceKind, lookup};
 
 /// The rule for a command that changes the cluster itself.
@@ -172,7 +172,7 @@ pub fn move_volume(check: &ScopeCheck<'_, '_>, command: &mut MoveVolume) -> Verd
 }
 
 pub fn remove_volume(check: &ScopeCheck<'_, '_>, command: &mut RemoveVolume) -> Verdict {
-    check.check_volume(&command.0)
+    check.check_volume(&command.name)
 }
 
 pub fn remove_copy(check: &ScopeCheck<'_, '_>, command: &mut RemoveCopy) -> Verdict {
@@ -180,7 +180,7 @@ pub fn remove_copy(check: &ScopeCheck<'_, '_>, command: &mut RemoveCopy) -> Verd
 }
 
 pub fn access_volume(check: &ScopeCheck<'_, '_>, command: &mut AccessVolume) -> Verdict {
-    let AccessVolume { volume, access, node: _ } = command;
+    let AccessVolume { volume, access, node: _, allows_readers: _ } = command;
     match access {
         VolumeAccessKind::Export | VolumeAccessKind::BackUp => {
             check.check_own(ResourceKind::Volume, volume)?

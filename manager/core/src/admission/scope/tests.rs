@@ -354,14 +354,14 @@ fn a_link_that_an_admin_added_stays_through_deployments() {
 
 fn volume_commands(name: &str) -> Vec<AnyCommand> {
     let (volume, node) = (|| name.to_owned(), node(1).id);
-    let access = |access| AccessVolume { volume: volume(), node, access }.into();
+    let access = |access| AccessVolume { volume: volume(), node, access, allows_readers: false }.into();
     let (max_pause, max_rate_bytes) = (None, None);
     vec![
         access(VolumeAccessKind::Import),
         access(VolumeAccessKind::Restore),
-        RemoveVolume(volume()).into(),
+        RemoveVolume::new(volume()).into(),
         UpdateVolume { name: volume(), warm_copies: 0 }.into(),
-        RemoveCopy { volume: volume(), node: node.to_string() }.into(),
+        RemoveCopy { volume: volume(), node: node.to_string(), undo: Default::default() }.into(),
         MoveVolume {
             volume: volume(),
             node: node.to_string(),
@@ -399,12 +399,14 @@ fn a_foreign_target_is_not_found_by_name_id_or_prefix() {
     for name in ["bank_data", "benk_data", "bank_left", "shop_taken", "shop_unlabelled", "shop_eu_left"] {
         commands.extend(volume_commands(name));
         let access = VolumeAccessKind::Export;
-        commands.push(AccessVolume { volume: name.to_owned(), node: node(1).id, access }.into());
+        commands.push(
+            AccessVolume { volume: name.to_owned(), node: node(1).id, access, allows_readers: false }.into(),
+        );
         commands.push(SetBackups { volume: name.to_owned(), schedule: None }.into());
         commands.push(RecordBackup { volume: name.to_owned(), failure: None, inconsistency: None }.into());
     }
     for name in ["bank", "benk", "shop_eu"] {
-        commands.push(RemoveStack { name: name.to_owned(), remove_volumes: true }.into());
+        commands.push(RemoveStack { name: name.to_owned(), remove_volumes: Some(Default::default()) }.into());
         commands.push(stack_rollback(name, 1).into());
     }
     for command in commands {
@@ -438,7 +440,7 @@ fn commands_on_shared_objects_are_denied() {
     world.as_admin(set_host_path);
     world.assert_rejected("mount", service("shop_new", |it| mount_volume(it, "shop_data")));
     let (volume, access) = ("shop_data".to_owned(), VolumeAccessKind::Export);
-    world.assert_rejected("export", AccessVolume { volume, node: node(1).id, access });
+    world.assert_rejected("export", AccessVolume { volume, node: node(1).id, access, allows_readers: false });
 }
 
 #[test]
@@ -457,7 +459,7 @@ fn an_own_object_that_a_foreign_service_uses_cannot_be_changed() {
         world.rotate("shop_key").into(),
         RemoveFile { kind: FileKind::Secret, file: "shop_key".to_owned() }.into(),
         RemoveNetwork("shop_net".to_owned()).into(),
-        RemoveStack { name: "shop".to_owned(), remove_volumes: true }.into(),
+        RemoveStack { name: "shop".to_owned(), remove_volumes: Some(Default::default()) }.into(),
         service("shop_new", |it| attach(it, "shop_net", &["DB"])).into(),
         service("shop_new", |it| attach(it, "shop_net", &["example.test"])).into(),
         service("shop.example.test", |it| attach(it, "shop_net", &[])).into(),
@@ -470,7 +472,7 @@ fn an_own_object_that_a_foreign_service_uses_cannot_be_changed() {
     for command in commands {
         world.assert_rejected(&format!("{command:?}"), command);
     }
-    let down = RemoveStack { name: "shop".to_owned(), remove_volumes: false };
+    let down = RemoveStack { name: "shop".to_owned(), remove_volumes: None };
     let Ok(AdmissionDecision::Propose(admitted)) = world.0.admit(down.clone()) else { panic!() };
     let warnings = format!("{:?}", admitted.subject);
     assert!(warnings.contains("outside your scope") && !warnings.contains("bank"), "{warnings}");
@@ -562,9 +564,9 @@ fn everyday_work_succeeds_in_an_own_stack() {
     for _ in 0..2 {
         world.as_team(volume("shop_scratch")).unwrap();
     }
-    world.as_team(RemoveVolume("shop_scratch".to_owned())).unwrap();
+    world.as_team(RemoveVolume::new("shop_scratch".to_owned())).unwrap();
     world.as_team(stack_rollback("shop", 1)).unwrap();
-    world.as_team(RemoveStack { name: "shop".to_owned(), remove_volumes: true }).unwrap();
+    world.as_team(RemoveStack { name: "shop".to_owned(), remove_volumes: Some(Default::default()) }).unwrap();
     // The leader removes a stack's unused secrets, but not those that were created outside a deployment.
     let store = &world.0.store;
     assert!(store.obsolete_files().all(|file| file.name != "shop_api_token"));

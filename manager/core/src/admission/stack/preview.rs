@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use swarm_model::{FileKind, MountKind, Preview, ServiceSpec, SpecError, StackState, check_service_name};
+use swarm_model::{
+    FileKind, MountKind, Preview, ServiceSpec, SpecError, StackState, UndoOptions, check_service_name,
+};
 
 use super::trial::DeploymentBuilder;
 use super::{DeployStack, StackSpec};
@@ -11,8 +13,8 @@ use crate::admission::Admission;
 use crate::admission::file::RemoveFile;
 use crate::admission::image::RemoveImage;
 use crate::admission::network::RemoveNetwork;
+use crate::admission::remove_volume::RemoveVolume;
 use crate::admission::service::RemoveService;
-use crate::admission::volume::RemoveVolume;
 use crate::store::{Store, stack_of};
 use crate::views::{ApiError, ChangeAction, ResourceKind, StackChange};
 
@@ -162,7 +164,10 @@ impl DeploymentBuilder<'_, '_> {
             let file = |kind| RemoveFile { kind, file: name.to_owned() };
             let removal = match kind {
                 ResourceKind::Service => self.admit(RemoveService(name.to_owned())),
-                ResourceKind::Volume => self.admit(RemoveVolume(name.to_owned())),
+                ResourceKind::Volume => self.admit(RemoveVolume {
+                    name: name.to_owned(),
+                    undo: UndoOptions { id: None, purge: true },
+                }),
                 // The leader removes the stack's own networks and files once its tasks have stopped.
                 _ if is_part_of_stack(&store, kind, name) => continue,
                 ResourceKind::Network => self.admit(RemoveNetwork(name.to_owned())),

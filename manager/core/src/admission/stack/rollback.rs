@@ -123,6 +123,7 @@ impl DeploymentBuilder<'_, '_> {
             volumes,
             files,
             client_formats,
+            project: old.project.clone(),
             rollback_to: Some(to),
             ..self.new_revision()
         })

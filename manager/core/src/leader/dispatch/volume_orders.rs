@@ -13,6 +13,9 @@ use crate::observed::ObservedState;
 use crate::observed::volumes::{is_busy, uses_warm_copies};
 use crate::store::Store;
 
+/// One message has at most this many deletions with trash metadata, because each carries up to 64 KiB of labels.
+const MAX_TRASH_ORDERS: usize = 32;
+
 pub(super) fn send_volume_orders(observed: &mut ObservedState, cx: &mut Context<'_>) {
     let (store, now) = (cx.store, cx.now);
     if !observed.volumes.is_copy_check_due(observed.volumes.copies_ordered_at, now) {
@@ -49,7 +52,7 @@ fn build_volume_orders(observed: &ObservedState, store: &Store) -> BTreeMap<Node
     for volume in observed.volumes.busy_volumes(store) {
         let stale_nodes = volume.nodes.iter().filter(|node| volume.has_stale_copy_on(**node));
         for node in stale_nodes.filter(|node| may_be_deleted(observed, volume, **node, store)) {
-            orders.entry(*node).or_default().deletions.insert(volume.name.clone(), volume.owner.epoch);
+            add_deletion(volume, *node, store, orders.entry(*node).or_default());
         }
         let (Some(from), Some(VolumeMove { id, to, max_rate_bytes, .. })) =
             (volume.owner.node, volume.moving.as_ref().filter(|it| it.stage != MoveStage::FailingOver))
@@ -82,6 +85,16 @@ fn build_volume_orders(observed: &ObservedState, store: &Store) -> BTreeMap<Node
         }
     }
     orders
+}
+
+fn add_deletion(volume: &Volume, node: NodeId, store: &Store, orders: &mut VolumeOrders) {
+    if let Some(terms) = volume.pending_trash.get(&node) {
+        if orders.trash.len() >= MAX_TRASH_ORDERS {
+            return;
+        }
+        orders.trash.insert(volume.name.clone(), store.trash_metadata(&volume.name, node, terms.clone()));
+    }
+    orders.deletions.insert(volume.name.clone(), volume.owner.epoch);
 }
 
 /// Whether a node may delete its copy, which no task there may still mount. The stale copy of a moved volume is

@@ -83,6 +83,7 @@ impl World {
             addresses: BTreeMap::new(),
             replica_addresses: BTreeMap::new(),
             replaced_spec: None,
+            is_unwritten: false,
             sleep_state: None,
         };
         Self {

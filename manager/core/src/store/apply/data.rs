@@ -93,6 +93,7 @@ impl Store {
         to: NodeId,
     ) -> Result {
         self.existing_node(to)?;
+        self.mark_service_written(id);
         let service = &mut self.tables.services.get_mut(&id).ok_or(ApplyError::NotFound("service"))?.service;
         if service.data_node(slot) != Some(from) {
             return Err(ApplyError::OwnerChanged);

@@ -31,6 +31,9 @@ impl Store {
             version: stamp.index,
             created_at: stamp.at,
             updated_at: stamp.at,
+            is_unwritten: self.tracks_unwritten_storage()
+                && service.spec.keeps_data()
+                && service.data.is_empty(),
             revisions: [(service.revision, service.spec.clone())].into(),
             ..service
         });
@@ -38,7 +41,10 @@ impl Store {
         self.create_missing_volumes(stamp, &service.spec);
         self.tables.services.put(ServiceRecord { service, removed: false });
         self.reserve_replica_addresses(id);
-        Ok(StoreChange::Service { service: id, before: None })
+        Ok(combine_changes(
+            self.release_unwritten(stamp.index, id),
+            StoreChange::Service { service: id, before: None },
+        ))
     }
 
     fn check_ports(&self, service: ServiceId, ports: &[PortSpec]) -> Result<()> {
@@ -109,8 +115,9 @@ impl Store {
         self.tables.services.put(ServiceRecord { service, removed: false });
         self.assign_data_owners(stamp.index, id);
         self.reserve_replica_addresses(id);
-        let tasks = if is_live_change { self.update_task_networks(stamp, id) } else { Vec::new() };
-        Ok(combine_changes(tasks, StoreChange::Service { service: id, before: Some(before) }))
+        let mut changes = if is_live_change { self.update_task_networks(stamp, id) } else { Vec::new() };
+        changes.extend(self.release_unwritten(stamp.index, id));
+        Ok(combine_changes(changes, StoreChange::Service { service: id, before: Some(before) }))
     }
 
     pub(super) fn scale_service(

@@ -190,10 +190,15 @@ impl Store {
         let ended = Arc::clone(task);
         self.indexes.release_address(&before);
         self.release_lost_addresses(&ended);
-        Ok(StoreChange::TaskUpdated(before))
+        self.mark_written_if_started(id);
+        Ok(combine_changes(
+            self.release_unwritten(stamp.index, ended.service),
+            StoreChange::TaskUpdated(before),
+        ))
     }
 
     pub(super) fn forget_task(&mut self, id: TaskId) -> Result {
+        self.mark_written_if_started(id);
         let task = self.tables.tasks.remove_row(&id).ok_or(ApplyError::NotFound("task"))?;
         self.indexes.remove_task(&task);
         self.release_lost_addresses(&task);
@@ -237,6 +242,7 @@ mod tests {
             addresses: [].into(),
             replica_addresses: [].into(),
             replaced_spec: None,
+            is_unwritten: false,
             sleep_state: None,
         };
         let task = |slot: u16| {

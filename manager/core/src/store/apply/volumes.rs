@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use swarm_model::{
-    BackupSchedule, DataOwner, FallbackFile, FallbackFiles, NodeId, ServiceSpec, TaskId, Volume, VolumeScope,
+    BackupSchedule, DataOwner, FallbackFile, FallbackFiles, NodeId, ServiceSpec, TaskId, TrashTerms, Volume,
+    VolumeScope,
 };
 
 use super::{ApplyError, EntryStamp, Result, StoreChange};
@@ -32,6 +33,12 @@ impl Store {
         node: NodeId,
         access: VolumeAccessKind,
     ) -> Result {
+        if matches!(access, VolumeAccessKind::Import | VolumeAccessKind::Restore) {
+            self.mark_volume_written(&name);
+            let users: Vec<_> =
+                self.volume_users(&name).iter().filter_map(|it| Some(self.service_by_name(it)?.id)).collect();
+            users.into_iter().for_each(|service| self.mark_service_written(service));
+        }
         if self.state_format() >= 13 && self.volume(&name).is_none() {
             // The store has no record of this volume, so the action only adds an audit event.
             return Ok(StoreChange::Nothing);
@@ -77,7 +84,9 @@ impl Store {
         if volume.current_host_path().is_none() && self.is_mounted_on(node, &name) {
             return Err(ApplyError::InUse("volume"));
         }
+        let since = (self.state_format() >= 15).then_some(stamp.at);
         let volume = Arc::make_mut(self.tables.volumes.get_mut(&name).ok_or(ApplyError::NotFound("volume"))?);
+        (volume.host_path_since, volume.is_unwritten) = (since, false);
         if let Some(earlier) = volume.host_path.replace(directory) {
             volume.nodes.remove(&earlier.node);
             volume.stale_copies.remove(&earlier.node);
@@ -131,7 +140,12 @@ impl Store {
     }
 
     /// Marks the volume as removed. Its name becomes free once every node has deleted its copy.
-    pub(super) fn remove_volume(&mut self, stamp: EntryStamp, name: String) -> Result {
+    pub(super) fn remove_volume(
+        &mut self,
+        stamp: EntryStamp,
+        name: String,
+        trash: Option<&TrashTerms>,
+    ) -> Result {
         if !self.volume_users(&name).is_empty() {
             return Err(ApplyError::InUse("volume"));
         }
@@ -143,6 +157,8 @@ impl Store {
         let volume = Arc::make_mut(volume.ok_or(ApplyError::NotFound("volume"))?);
         volume.removed = true;
         volume.version = stamp.index;
+        let with_data = volume.nodes.difference(&volume.stale_copies);
+        volume.pending_trash.extend(with_data.filter_map(|node| Some((*node, trash?.clone()))));
         volume.nodes.extend(std::mem::take(&mut volume.copies).into_keys());
         let known = volume.nodes.iter().copied().filter(|node| self.tables.nodes.contains_key(node));
         volume.nodes = known.collect();
@@ -157,6 +173,7 @@ impl Store {
         let volume = Arc::make_mut(volume.ok_or(ApplyError::NotFound("volume"))?);
         volume.nodes.remove(&node);
         volume.stale_copies.remove(&node);
+        volume.pending_trash.remove(&node);
         volume.host_path.take_if(|directory| directory.node == node);
         self.remove_if_deleted(&name);
         Ok(StoreChange::Volumes(vec![name]))
@@ -169,7 +186,12 @@ impl Store {
         Ok(StoreChange::Volumes(vec![name]))
     }
 
-    pub(super) fn discard_volume_copy(&mut self, name: String, node: NodeId) -> Result {
+    pub(super) fn discard_volume_copy(
+        &mut self,
+        name: String,
+        node: NodeId,
+        trash: Option<TrashTerms>,
+    ) -> Result {
         let is_member = self.tables.nodes.contains_key(&node);
         let volume = self.tables.volumes.get_mut(&name).filter(|it| !it.removed && it.nodes.contains(&node));
         let volume = volume.ok_or(ApplyError::NotFound("volume"))?;
@@ -177,7 +199,9 @@ impl Store {
         if !is_member || is_needed || volume.owner.node.is_none_or(|owner| owner == node) {
             return Err(ApplyError::OwnerChanged);
         }
-        Arc::make_mut(volume).stale_copies.insert(node);
+        let volume = Arc::make_mut(volume);
+        volume.stale_copies.insert(node);
+        volume.pending_trash.extend(trash.map(|terms| (node, terms)));
         Ok(StoreChange::Volumes(vec![name]))
     }
 
@@ -213,6 +237,7 @@ impl Store {
                 let volume = Arc::make_mut(volume);
                 volume.owner = DataOwner { node: Some(node), epoch: stamp.index };
                 volume.owner_unverified = false;
+                volume.is_unwritten = false;
                 volume.stale_copies.remove(&node);
                 volume.backups.iter_mut().for_each(|schedule| schedule.is_paused = false);
             }
@@ -233,6 +258,7 @@ impl Store {
                     let volume = Arc::make_mut(volume);
                     volume.moving = None;
                     volume.stale_copies.clear();
+                    volume.pending_trash.clear();
                 }
                 Some(_) | None => drop(self.tables.volumes.remove_row(&name)),
             }
@@ -309,6 +335,7 @@ impl Store {
         let uses_fallback = self.fallback_home(spec).is_some_and(|home| home != node);
         for name in spec.task.container.volumes() {
             if !uses_fallback || self.volume(name).is_some_and(|it| it.scope != VolumeScope::Single) {
+                self.mark_new_volume_unwritten(name);
                 self.assign_volume(epoch, name, node);
             }
         }

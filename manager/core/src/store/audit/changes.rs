@@ -58,6 +58,7 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
         | Action::SetUnleased { .. }
         | Action::SetAsleep { .. }
         | Action::SetFallbackFiles { .. }
+        | Action::RecordStart { .. }
         | Action::ForgetTask { .. }
         | Action::ForgetService { .. }
         | Action::ForgetStack { .. }
@@ -84,6 +85,11 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
         Action::SetNodeLoss { loss } => cluster(Detail::HeartbeatTimeouts(*loss)),
         Action::SetBindPaths { paths } => cluster(Detail::BindPaths(paths.clone())),
         Action::SetDockerSettings { .. } => cluster(Detail::DockerSettings),
+        Action::SetTrashRetention { retention } => {
+            let [before, after] =
+                [store.trash_retention(), *retention].map(|it| format!("{}s", it.as_secs()));
+            cluster(Detail::Options(vec![FieldChange::new("trash-retention", before, after)]))
+        }
         Action::SetHealthPort { port } => cluster(Detail::HealthPort(*port)),
         Action::SetProxy { settings } => cluster(Detail::Options(store.cluster()?.proxy.changes(settings))),
         Action::SetClusterBackups { schedule } => cluster(schedule_detail(schedule.as_deref())),
@@ -241,7 +247,7 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
         Action::SetBackups { volume: name, schedule } => {
             volume("schedule backups", name, schedule_detail(schedule.as_deref()))
         }
-        Action::DiscardCopy { volume: name, node } => {
+        Action::DiscardCopy { volume: name, node, .. } => {
             volume("remove copy", name, Detail::CopyDiscarded { node: host(node) })
         }
         Action::AdoptVolumes { volumes, node } => {
@@ -267,7 +273,7 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
             let before = store.volume(name)?.warm_copies;
             volume("update", name, Detail::WarmCopies { before, after: *copies })
         }
-        Action::RemoveVolume { name } => {
+        Action::RemoveVolume { name, .. } => {
             let nodes = store.volume(name)?.nodes.iter().map(host).collect();
             volume("remove", name, Detail::VolumeRemoved { nodes })
         }

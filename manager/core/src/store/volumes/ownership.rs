@@ -42,7 +42,7 @@ impl Store {
 
     /// Returns the stack of a volume that a mount created without labels, as `docker stack deploy` does. The volume must
     /// be named after that stack, and have no other users.
-    fn only_mounting_stack<'a>(&'a self, volume: &'a Volume) -> Option<&'a str> {
+    pub(super) fn only_mounting_stack<'a>(&'a self, volume: &'a Volume) -> Option<&'a str> {
         let mut stacks: Vec<Option<&str>> =
             self.services_mounting(&volume.name).map(|it| Scope::owner(&it.spec.labels)).collect();
         if stacks.is_empty() {

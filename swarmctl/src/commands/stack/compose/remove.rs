@@ -28,7 +28,7 @@ pub async fn run(client: &Client, project: &ProjectArgs, args: &ComposeRmArgs) -
         stop_and_start::stop(client, &names, &wait).await?;
     }
     service::run(client, ServiceCommand::Rm { services: names, wait }).await?;
-    volume::run(client, VolumeCommand::Rm { volumes, force: false, node: None }).await
+    volume::run(client, VolumeCommand::Rm { volumes, force: false, node: None, purge: false }).await
 }
 
 /// Whether the service was stopped or all its tasks have exited permanently. A scheduled job counts only if stopped.

@@ -1,8 +1,10 @@
 //! Decides for one project path whether the real path is mounted. It does no I/O.
 
+use swarm_model::PathStorage;
+
 /// Where the cluster currently stores a project path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PathStorage {
+pub enum CurrentStorage {
     NotStored,
     /// The path is stored in a separate ordinary volume.
     Volume,
@@ -17,7 +19,9 @@ pub enum PathStorage {
 
 #[derive(Debug, Clone)]
 pub struct PathFacts {
-    pub storage: PathStorage,
+    pub storage: CurrentStorage,
+    /// The value in `x-swarm.storage`. The caller rejects a result that differs from it.
+    pub stated: Option<PathStorage>,
     /// Whether swarmctl runs on a cluster node as an admin, without `--project-files upload`.
     pub is_on_node: bool,
     /// The user passed `--project-files direct`.
@@ -46,15 +50,24 @@ pub enum MountChoice {
 }
 
 pub fn choose(facts: &PathFacts) -> MountChoice {
-    let PathFacts { storage, is_on_node, is_direct_forced, is_uploaded, can_lose_data, mount_blocker } =
-        facts.clone();
-    let holds_data = can_lose_data && !is_uploaded;
+    let PathFacts {
+        storage,
+        stated,
+        is_on_node,
+        is_direct_forced,
+        is_uploaded,
+        can_lose_data,
+        mount_blocker,
+    } = facts.clone();
+    let wants_direct = stated == Some(PathStorage::Direct);
+    let is_on_node = is_on_node && (wants_direct || stated.is_none());
+    let holds_data = (can_lose_data || wants_direct) && !is_uploaded;
     match (storage, mount_blocker) {
-        (PathStorage::Volume, None) if is_on_node => MountChoice::KeepVolume,
-        (PathStorage::Volume | PathStorage::ParentVolume, _) => MountChoice::Copy,
-        (PathStorage::MovedVolume, _) if holds_data => MountChoice::MovedVolume,
-        (PathStorage::MovedVolume, _) => MountChoice::Copy,
-        (PathStorage::HostPath { is_on_this_node }, _) if holds_data => {
+        (CurrentStorage::Volume, None) if is_on_node => MountChoice::KeepVolume,
+        (CurrentStorage::Volume | CurrentStorage::ParentVolume, _) => MountChoice::Copy,
+        (CurrentStorage::MovedVolume, _) if holds_data => MountChoice::MovedVolume,
+        (CurrentStorage::MovedVolume, _) => MountChoice::Copy,
+        (CurrentStorage::HostPath { is_on_this_node }, _) if holds_data => {
             if is_on_this_node || is_direct_forced {
                 MountChoice::Direct
             } else {
@@ -63,10 +76,10 @@ pub fn choose(facts: &PathFacts) -> MountChoice {
         }
         _ if !is_on_node => MountChoice::Copy,
         (_, Some(reason)) => MountChoice::Blocked(reason),
-        _ if is_uploaded && !is_direct_forced => MountChoice::KeepUpload,
+        _ if is_uploaded && !is_direct_forced && !wants_direct => MountChoice::KeepUpload,
         // The host path is on another node. Use a copy, because a volume that is in use cannot change its node.
-        (PathStorage::HostPath { is_on_this_node: false }, None) if !is_direct_forced => MountChoice::Copy,
-        (PathStorage::NotStored | PathStorage::HostPath { .. }, None) => MountChoice::Direct,
+        (CurrentStorage::HostPath { is_on_this_node: false }, None) if !is_direct_forced => MountChoice::Copy,
+        (CurrentStorage::NotStored | CurrentStorage::HostPath { .. }, None) => MountChoice::Direct,
     }
 }
 
@@ -76,15 +89,16 @@ mod tests {
 
     fn all_facts() -> impl Iterator<Item = PathFacts> {
         let places = [
-            PathStorage::NotStored,
-            PathStorage::Volume,
-            PathStorage::ParentVolume,
-            PathStorage::HostPath { is_on_this_node: true },
-            PathStorage::HostPath { is_on_this_node: false },
-            PathStorage::MovedVolume,
+            CurrentStorage::NotStored,
+            CurrentStorage::Volume,
+            CurrentStorage::ParentVolume,
+            CurrentStorage::HostPath { is_on_this_node: true },
+            CurrentStorage::HostPath { is_on_this_node: false },
+            CurrentStorage::MovedVolume,
         ];
         let facts = places.into_iter().flat_map(|storage| {
-            (0..32).map(move |bits| PathFacts {
+            (0..128).map(move |bits: usize| PathFacts {
+                stated: PathStorage::ALL.get(bits >> 5).copied(),
                 storage,
                 is_on_node: bits & 1 != 0,
                 is_direct_forced: bits & 2 != 0,
@@ -95,7 +109,7 @@ mod tests {
         });
         facts.filter(|it| {
             it.is_on_node
-                || !it.is_direct_forced && it.storage != PathStorage::HostPath { is_on_this_node: true }
+                || !it.is_direct_forced && it.storage != CurrentStorage::HostPath { is_on_this_node: true }
         })
     }
 
@@ -103,13 +117,13 @@ mod tests {
     fn data_stays_where_it_is_unless_the_user_forces_a_change() {
         for facts in all_facts().filter(|it| it.can_lose_data && !it.is_uploaded && !it.is_direct_forced) {
             let allowed: &[MountChoice] = match facts.storage {
-                PathStorage::NotStored => continue,
-                PathStorage::Volume | PathStorage::ParentVolume => {
+                CurrentStorage::NotStored => continue,
+                CurrentStorage::Volume | CurrentStorage::ParentVolume => {
                     &[MountChoice::Copy, MountChoice::KeepVolume]
                 }
-                PathStorage::HostPath { is_on_this_node: true } => &[MountChoice::Direct],
-                PathStorage::HostPath { is_on_this_node: false } => &[MountChoice::RemoteHostPath],
-                PathStorage::MovedVolume => &[MountChoice::MovedVolume],
+                CurrentStorage::HostPath { is_on_this_node: true } => &[MountChoice::Direct],
+                CurrentStorage::HostPath { is_on_this_node: false } => &[MountChoice::RemoteHostPath],
+                CurrentStorage::MovedVolume => &[MountChoice::MovedVolume],
             };
             assert!(allowed.contains(&choose(&facts)), "{facts:?}");
         }
@@ -117,10 +131,12 @@ mod tests {
 
     #[test]
     fn a_new_path_is_direct_exactly_on_a_node_without_an_obstacle() {
-        for facts in all_facts().filter(|it| it.storage == PathStorage::NotStored) {
+        for facts in all_facts().filter(|it| it.storage == CurrentStorage::NotStored) {
             let expected = facts.is_on_node
                 && facts.mount_blocker.is_none()
-                && (!facts.is_uploaded || facts.is_direct_forced);
+                && facts
+                    .stated
+                    .map_or(!facts.is_uploaded || facts.is_direct_forced, |it| it == PathStorage::Direct);
             assert_eq!(choose(&facts) == MountChoice::Direct, expected, "{facts:?}");
         }
     }
@@ -128,7 +144,8 @@ mod tests {
     #[test]
     fn a_host_path_never_hides_a_stored_volume() {
         for facts in all_facts().filter(|it| {
-            [PathStorage::Volume, PathStorage::ParentVolume, PathStorage::MovedVolume].contains(&it.storage)
+            [CurrentStorage::Volume, CurrentStorage::ParentVolume, CurrentStorage::MovedVolume]
+                .contains(&it.storage)
         }) {
             assert_ne!(choose(&facts), MountChoice::Direct, "{facts:?}");
         }
@@ -136,7 +153,9 @@ mod tests {
 
     #[test]
     fn read_only_files_from_a_laptop_replace_a_host_path() {
-        for facts in all_facts().filter(|it| !it.is_on_node && !it.can_lose_data) {
+        for facts in all_facts()
+            .filter(|it| !it.is_on_node && !it.can_lose_data && it.stated != Some(PathStorage::Direct))
+        {
             assert_eq!(choose(&facts), MountChoice::Copy, "{facts:?}");
         }
     }

@@ -4,10 +4,12 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use swarm_compose::cluster::ProjectPath;
 use swarm_proto::v1;
 
+use super::super::directory_stats::{DirectoryStats, content_digest};
 use crate::failure::{Failure, Result};
 
 /// A volume label: the mount point of the file system on which the volume's host path was created.
@@ -66,8 +68,14 @@ pub fn is_placeholder(path: &str) -> bool {
         .map_or_else(|error| error.kind() == io::ErrorKind::NotFound, |mut entries| entries.all(is_marker))
 }
 
-/// Fails if the project is deployed from a new directory while the path's data is still in the `old` one.
-pub fn check_path_change(source: &str, path: &ProjectPath, old: &str, is_forced: bool) -> Result<()> {
+/// Fails if the project is deployed from a new directory while the path's data is still in the `old` one, which
+/// services have mounted `since` that time.
+pub fn check_path_change(
+    source: &str,
+    path: &ProjectPath,
+    (old, since): (&str, SystemTime),
+    is_forced: bool,
+) -> Result<()> {
     let identity = |path: &str| fs::metadata(path).map(|found| (found.dev(), found.ino()));
     let holds_data = match identity(old) {
         Ok(found) if identity(source).is_ok_and(|new| new == found) => false,
@@ -77,7 +85,14 @@ pub fn check_path_change(source: &str, path: &ProjectPath, old: &str, is_forced:
     if source == old {
         return Ok(());
     }
-    let is_data = path.is_written && path.volume.is_some() || is_placeholder(source) && !is_placeholder(old);
+    // A text file or a tracked directory is data only if it has changed while it was mounted.
+    let has_writes = || {
+        let [old_digest, digest] = [old, source].map(|it| content_digest(Path::new(it)).ok().flatten());
+        !DirectoryStats::scan(Path::new(old)).is_ok_and(|it| it.last_modified < Some(since))
+            && (digest.is_none() || digest != old_digest)
+    };
+    let is_data = path.is_written && (path.volume.is_some() || has_writes())
+        || is_placeholder(source) && !is_placeholder(old);
     if holds_data && is_data && !is_forced {
         return Err(Failure::failed(format!("cannot mount {source}: the data of {} is in {old}", path.display_path))
             .cause("the stack was last deployed from another directory; nothing was changed")
@@ -137,14 +152,36 @@ mod tests {
             ("empty", "full", false, true),
             ("missing", "full", false, true),
         ] {
-            let is_ok = check_path_change(&path(new), &data(), &path(old), is_forced).is_ok();
+            let is_ok =
+                check_path_change(&path(new), &data(), (&path(old), SystemTime::UNIX_EPOCH), is_forced)
+                    .is_ok();
             assert_eq!(is_ok, is_accepted, "{old} {new}");
+        }
+
+        let text = ProjectPath { volume: None, ..data() };
+        fs::write(path("users"), "admin customer").expect("written");
+        for (content, since, is_accepted) in [
+            ("admin", SystemTime::UNIX_EPOCH, false),
+            ("admin customer", SystemTime::UNIX_EPOCH, true),
+            ("admin", SystemTime::now(), true),
+        ] {
+            fs::write(path("checkout"), content).expect("written");
+            assert_eq!(
+                check_path_change(&path("checkout"), &text, (&path("users"), since), false).is_ok(),
+                is_accepted
+            );
         }
 
         fs::write(path("empty/.gitkeep"), "").expect("written");
         fs::create_dir_all(path("newer/rows")).expect("created");
         let read_only = ProjectPath { is_written: false, volume: None, ..data() };
-        assert!(check_path_change(&path("empty"), &read_only, &path("full"), false).is_err());
-        assert!(check_path_change(&path("newer"), &read_only, &path("full"), false).is_ok());
+        assert!(
+            check_path_change(&path("empty"), &read_only, (&path("full"), SystemTime::UNIX_EPOCH), false)
+                .is_err()
+        );
+        assert!(
+            check_path_change(&path("newer"), &read_only, (&path("full"), SystemTime::UNIX_EPOCH), false)
+                .is_ok()
+        );
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use swarm_compose::cluster::{ProjectPath, Stack};
-use swarm_model::{FileTarget, Mount, MountKind, OnNodeLoss, ServiceMode, ServiceSpec, UpdateOrder};
+use swarm_model::{FileTarget, Mount, MountKind, OnNodeLoss, Scope, ServiceMode, ServiceSpec, UpdateOrder};
 use swarm_proto::v1;
 
 use super::super::seed_volumes::Volumes;
@@ -22,12 +22,12 @@ pub struct ClusterSnapshot {
     deployed_services: BTreeMap<String, ServiceSpec>,
     /// For each deployed service that writes to a bind mount, the IDs of the nodes that run its tasks.
     bind_mount_nodes: BTreeMap<String, BTreeSet<String>>,
-    /// The paths that operators with the deployer role may mount, or `None` if there are no such operators.
+    /// The paths that operators with the deployer role may mount, or `None` if none of them may deploy the stack.
     deployer_allowed_paths: Option<Vec<String>>,
 }
 
 impl ClusterSnapshot {
-    pub async fn read(client: &Client, stack: &Stack) -> Result<Self> {
+    pub async fn read(client: &Client, name: &str, stack: &Stack) -> Result<Self> {
         let (settings, nodes, services, operators) = tokio::join!(
             async { client.clusters().get(v1::GetClusterRequest {}).await },
             async { client.nodes().list(v1::ListNodesRequest {}).await },
@@ -40,8 +40,13 @@ impl ClusterSnapshot {
         match operators {
             Err(status) if status.code() == tonic::Code::PermissionDenied => {}
             operators => {
-                let has_deployers =
-                    operators?.get_ref().operators.iter().any(|it| it.role() == v1::OperatorRole::Deployer);
+                let includes = |scope: &v1::Scope| {
+                    Scope { stacks: scope.stacks.clone(), ..Scope::default() }.allows_stack(name)
+                };
+                let deploys = |it: &v1::Operator| {
+                    it.role() == v1::OperatorRole::Deployer && it.scope.as_ref().is_none_or(includes)
+                };
+                let has_deployers = operators?.get_ref().operators.iter().any(deploys);
                 cluster.allows_host_paths =
                     settings.state_format >= Some(14) && local_node::boot_id().is_some();
                 cluster.deployer_allowed_paths = has_deployers.then_some(settings.bind_paths);
@@ -152,12 +157,16 @@ impl ClusterSnapshot {
             }
             next += 1;
         }
-        let obstacle = |path: &ProjectPath| {
+        let obstacle = |source: &str, path: &ProjectPath| {
+            let is_free = path.volume.is_none() && !stack.stated_storage.contains_key(source);
             let directory = volumes.get(&path.dedicated_volume).and_then(|it| it.directory.as_ref());
             let is_mounted = directory.is_some_and(|it| it.node_id == node.id);
             path.mounts.iter().filter_map(|(service, _)| stack.services.get(service)).find_map(|member| {
                 let exclusion = excluded.iter().find(|(spec, _)| spec.name == member.spec.name);
-                let preference = || self.upload_reason(&member.spec, path).filter(|_| path.volume.is_none());
+                let preference = || {
+                    self.upload_reason(&member.spec, path)
+                        .filter(|_| is_free && member.spec.task.container.volumes().next().is_none())
+                };
                 // A service that runs with the path's fallback files keeps the mount, and returns with the node.
                 let fails_over = is_mounted && self.has_fallback_files && member.spec.on_node_loss.is_none();
                 let inactive =
@@ -166,7 +175,7 @@ impl ClusterSnapshot {
             })
         };
         let paths = stack.project_paths.iter();
-        paths.filter_map(|(source, path)| Some((source.clone(), obstacle(path)?))).collect()
+        paths.filter_map(|(source, path)| Some((source.clone(), obstacle(source, path)?))).collect()
     }
 
     /// Returns the reason why a service cannot be tied to the node, if any.
@@ -196,19 +205,17 @@ impl ClusterSnapshot {
         }
     }
 
-    /// Returns the reason why uploading `path` suits the service better than a host path, if any.
-    fn upload_reason(&self, spec: &ServiceSpec, path: &ProjectPath) -> Option<String> {
+    /// Returns the reason why uploading `path` suits a service without volumes better than a host path, if any.
+    pub fn upload_reason(&self, spec: &ServiceSpec, path: &ProjectPath) -> Option<String> {
         let has_replicas = spec.autoscale.is_some()
             || matches!(
                 spec.mode,
                 ServiceMode::Replicated { replicas: 2.. }
                     | ServiceMode::ReplicatedJob { completions: 2.., .. }
             );
-        let has_no_volumes = spec.task.container.volumes().next().is_none();
-        if has_replicas && has_no_volumes && self.nodes.len() > 1 {
+        if has_replicas && self.nodes.len() > 1 {
             Some(format!("the replicas of {} can run on several nodes", spec.name))
         } else if path.is_written
-            && has_no_volumes
             && (spec.update.order == Some(UpdateOrder::StartFirst) || spec.canary.is_some())
         {
             Some(format!(

@@ -1,7 +1,5 @@
 //! `down`: like `stack rm`, but a missing stack is not an error, and `-v` still deletes its volumes.
 
-use std::time::{Duration, Instant};
-
 use swarm_compose::Project;
 use swarm_model::Stack;
 use swarm_proto::{SCOPED_TRAILER, v1};
@@ -10,11 +8,8 @@ use super::super::project;
 use super::{print_kept_volumes, remove_stack};
 use crate::cli::{DownArgs, ProjectArgs};
 use crate::client::Client;
+use crate::commands::volume::trash::{Removal, undo_options};
 use crate::failure::{Failure, Result};
-
-/// How long to wait for the nodes to delete the volumes. Until then, `up` cannot reuse the volumes' names.
-const DELETION_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub async fn down(client: &Client, name: &str, args: &DownArgs) -> Result<()> {
     let stack = match client.stacks().get(v1::GetStackRequest { name: name.to_owned() }).await {
@@ -33,11 +28,10 @@ pub async fn down(client: &Client, name: &str, args: &DownArgs) -> Result<()> {
     // Once a stack's removal has started, the managers no longer list its volumes, so delete them by label.
     let was_removed = stack.as_ref().is_none_or(|stack| stack.state() == v1::stack::State::Removing);
     // The managers delete a preview's volumes. Any that outlive the stack belong to an ordinary stack of that name.
-    if args.volumes && was_removed && args.project.preview.is_none() {
-        delete_volumes(client, name, args).await?;
-    }
+    let by_label = args.volumes && was_removed && args.project.preview.is_none();
+    let volumes = if by_label { delete_volumes(client, name, args).await? } else { Vec::new() };
     match stack {
-        Some(stack) => match remove_stack(client, stack, args.volumes, &args.wait).await {
+        Some(stack) => match remove_stack(client, stack, args.volumes, args.purge, &args.wait).await {
             // Ignore the error if a removal that was already in progress has finished meanwhile.
             Err(_) if was_removed && !exists(client, name).await? => {}
             removed => removed?,
@@ -45,9 +39,9 @@ pub async fn down(client: &Client, name: &str, args: &DownArgs) -> Result<()> {
         None if args.wait.quiet => {}
         None => eprintln!("stack {name} is not deployed"),
     }
-    if args.volumes && !args.wait.detach {
-        await_deletion(client, name).await?;
-    }
+    Removal { volumes, purge: args.purge, quiet: args.wait.quiet, detach: args.wait.detach }
+        .report(client)
+        .await?;
     print_kept_volumes(client, name, &args.wait).await
 }
 
@@ -63,22 +57,25 @@ async fn volumes_of(client: &Client, stack: &str) -> Result<Vec<v1::Volume>> {
 }
 
 /// Deletes the stack's anonymous and declared volumes, but not external ones or copies of project paths.
-async fn delete_volumes(client: &Client, stack: &str, args: &DownArgs) -> Result<()> {
+async fn delete_volumes(client: &Client, stack: &str, args: &DownArgs) -> Result<Vec<v1::Volume>> {
     let mut volumes = volumes_of(client, stack).await?;
-    volumes.retain(|volume| !volume.removed && !volume.labels.contains_key(Stack::PATH_LABEL));
+    volumes.retain(|volume| !volume.labels.contains_key(Stack::PATH_LABEL));
     if !volumes.is_empty() && has_compose_files(&args.project)? {
         let project = project::open(&args.project)?;
         volumes.retain(|it| {
             it.labels.contains_key(Stack::ANONYMOUS_LABEL) || declares_volume(&project, &it.name)
         });
     }
-    for volume in volumes {
-        client.volumes().remove(v1::RemoveVolumeRequest { name: volume.name.clone() }).await?;
+    for volume in volumes.iter().filter(|it| !it.removed) {
+        client
+            .volumes()
+            .remove(v1::RemoveVolumeRequest { name: volume.name.clone(), undo: undo_options(args.purge) })
+            .await?;
         if !args.wait.quiet {
             eprintln!("deleted volume {}", volume.name);
         }
     }
-    Ok(())
+    Ok(volumes)
 }
 
 fn declares_volume(project: &Project, volume: &str) -> bool {
@@ -93,15 +90,4 @@ fn has_compose_files(args: &ProjectArgs) -> Result<bool> {
     let start = std::env::current_dir()?.join(args.project_directory.as_deref().unwrap_or_default());
     let names = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
     Ok(start.ancestors().any(|directory| names.iter().any(|name| directory.join(name).exists())))
-}
-
-async fn await_deletion(client: &Client, stack: &str) -> Result<()> {
-    let deadline = Instant::now() + DELETION_TIMEOUT;
-    let is_pending = |it: &v1::Volume| {
-        it.removed && it.copies.iter().any(|copy| copy.node_state() == v1::NodeState::Ready)
-    };
-    while Instant::now() < deadline && volumes_of(client, stack).await?.iter().any(is_pending) {
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-    Ok(())
 }

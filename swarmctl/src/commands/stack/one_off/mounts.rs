@@ -31,7 +31,7 @@ pub async fn resolve_mounts(
 async fn this_node(client: &Client) -> Result<Option<v1::Node>> {
     let nodes = client.nodes().list(v1::ListNodesRequest {}).await?.into_inner().nodes;
     let directory = std::env::current_dir()?;
-    Ok(local_node::find(client, nodes.iter().collect(), &[&directory.to_string_lossy()]).await.cloned())
+    Ok(local_node::find(client, nodes.iter().collect(), &[&directory.to_string_lossy()]).await?.cloned())
 }
 
 /// Creates the missing named volumes of `-v`, as Docker does. They belong to no stack, so `down -v` keeps them.
@@ -183,7 +183,7 @@ pub async fn finish(client: &Client, used: &[(&String, bool)], before: &Volumes)
 /// Removes a volume, retrying while it is in use. Failure is ignored, because the volume is harmless.
 async fn remove_unused(client: &Client, volume: &v1::Volume) {
     let deadline = Instant::now() + RELEASE_TIMEOUT;
-    let request = v1::RemoveVolumeRequest { name: volume.name.clone() };
+    let request = v1::RemoveVolumeRequest { name: volume.name.clone(), undo: None };
     while client.volumes().remove(request.clone()).await.is_err() && Instant::now() < deadline {
         tokio::time::sleep(POLL_INTERVAL).await;
     }

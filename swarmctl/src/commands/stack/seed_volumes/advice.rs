@@ -88,7 +88,7 @@ impl VolumeAdvice<'_> {
         Failure::failed(format!("cannot copy local changes in {path} to {}", self.location()))
             .cause(cause)
             .hint(format!(
-                "{fix}To keep the volume as it is, empty {path}. To {}",
+                "{fix}To keep the volume as it is, undo the local change. To {}",
                 self.replace_instructions()
             ))
     }

@@ -4,6 +4,7 @@ use swarm_compose::cluster;
 use swarm_model::{Mount, MountKind, Stack};
 use swarm_proto::v1;
 
+use super::mirror::is_only_read;
 use super::{Volumes, display_path, has_entry, is_filled};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
@@ -28,14 +29,14 @@ pub async fn check_hidden_data(client: &Client, stack: &cluster::Stack, existing
             return Err(Failure::failed(format!("the local file {path} would hide the data in volume {name}"))
                 .cause("a service has written to its copy of the file, which is stored in that volume")
                 .hint(format!(
-                    "to keep that data, empty the local file; to discard it: swarmctl down && swarmctl volume rm {name} && swarmctl up"
+                    "to keep that data, add `x-swarm: {{storage: {{{path}: volume}}}}` to the Compose file; to discard it: swarmctl down && swarmctl volume rm {name} && swarmctl up"
                 )));
         }
     }
     Ok(())
 }
 
-/// Fails if an uploaded directory would turn into a volume by accident, e.g. due to an editor's Git-ignored file.
+/// Fails if a writable uploaded directory would turn into a volume by accident, e.g. due to an editor's Git-ignored file.
 ///
 /// Later changes to the directory would no longer be deployed.
 pub async fn check_still_uploadable(
@@ -45,7 +46,8 @@ pub async fn check_still_uploadable(
 ) -> Result<()> {
     let path_of = |mount: &Mount| match &mount.kind {
         MountKind::Volume { name, subpath, .. } if subpath.is_empty() && !existing.contains_key(name) => {
-            stack.volumes.get(name)?.seed_path.clone()
+            let path = stack.volumes.get(name)?.seed_path.clone();
+            path.filter(|path| !stack.stated_storage.contains_key(path) && !is_only_read(stack, name))
         }
         _ => None,
     };

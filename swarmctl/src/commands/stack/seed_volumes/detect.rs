@@ -1,6 +1,7 @@
 //! Decides whether each local change to a volume's project path is copied, rejected or reported with a warning.
 //!
-//! A file is replaced only if the volume still has the version that was uploaded. Nothing is deleted.
+//! A file is replaced only if the volume still has the version that was uploaded. Files are deleted only from a
+//! directory that services only read.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek};
@@ -14,6 +15,7 @@ use super::super::super::exec::copy;
 use super::super::directory_stats::{MAX_COMPARED_BYTES, MAX_COMPARED_FILES, content_digest};
 use super::advice::{VolumeAdvice, format_paths};
 use super::edits::{CopyMethod, PendingEdits};
+use super::mirror::{self, Mirror};
 use super::record::UploadRecord;
 use super::snapshot::{Comparison, Snapshot, UploadedHashes};
 use super::stamp::{PathScan, Uploader};
@@ -45,7 +47,15 @@ pub async fn find_local_changes(
             record.stamp,
         ) {
             Ok(scan) => {
-                let source = SyncedPath { client, workspace, desired, volume, advice, scan };
+                let source = SyncedPath {
+                    client,
+                    workspace,
+                    desired,
+                    volume,
+                    advice,
+                    scan,
+                    is_only_read: mirror::is_only_read(stack, name),
+                };
                 found.extend(source.check(record).await?);
             }
             Err(error) => advice.warn_not_copied(&error.to_string()),
@@ -62,6 +72,7 @@ struct SyncedPath<'a> {
     volume: &'a v1::Volume,
     advice: VolumeAdvice<'a>,
     scan: PathScan,
+    is_only_read: bool,
 }
 
 impl SyncedPath<'_> {
@@ -75,13 +86,32 @@ impl SyncedPath<'_> {
         if self.path().is_file() {
             return self.check_file(record).await;
         }
-        let local = match Snapshot::from_directory(self.path(), &self.desired.missing_directories) {
-            Ok(Some(local)) => local,
-            Ok(None) => {
-                let mebibytes = MAX_COMPARED_BYTES >> 20;
-                let reason = format!("the directory exceeds {MAX_COMPARED_FILES} entries or {mebibytes} MiB");
-                return self.check_without_diff(record, &reason).await;
+        let local = Snapshot::from_directory(self.path(), &self.desired.missing_directories);
+        let mut reason = format!(
+            "the directory is writable and exceeds {MAX_COMPARED_FILES} entries or {} MiB",
+            MAX_COMPARED_BYTES >> 20
+        );
+        if let Ok(small) = &local
+            && self.is_only_read
+            && self.scan.current.has_files
+        {
+            match self.plan_mirror(&record, small.as_ref()).await {
+                Ok(method) => {
+                    let (volume, directory) = (self.volume.clone(), self.path().display().to_string());
+                    return Ok(method.map(|method| PendingEdits {
+                        volume,
+                        directory,
+                        files: vec!["all files".into()],
+                        method,
+                        record,
+                    }));
+                }
+                Err(refusal) => reason = refusal.to_one_line(),
             }
+        }
+        let local = match local {
+            Ok(Some(local)) => local,
+            Ok(None) => return self.check_without_diff(record, &reason).await,
             Err(error) => return self.check_without_diff(record, &error.to_string()).await,
         };
         let is_emptied = self.is_emptied(&local, &record);
@@ -104,6 +134,34 @@ impl SyncedPath<'_> {
             }
             Some(_) | None => Ok(is_emptied.then(|| PendingEdits::record_only(self.volume, record))),
         }
+    }
+
+    /// Returns `None` if the directory is unchanged. `small` is its snapshot, unless it is too large for one.
+    async fn plan_mirror(
+        &self,
+        record: &UploadRecord,
+        small: Option<&Snapshot>,
+    ) -> Result<Option<CopyMethod>> {
+        let is_changed = match (record.stamp.full_upload, small.zip(record.uploaded_hashes.as_ref())) {
+            _ if self.scan.is_untouched() => false,
+            (Some(last), _) => {
+                Snapshot::digest(self.path(), &self.desired.missing_directories)? != last.digest
+            }
+            (None, Some((local, uploaded))) => local.is_edited(uploaded),
+            (None, None) => self.matches_first_upload() != Some(true),
+        };
+        if !is_changed {
+            return Ok(None);
+        }
+        let mounts = volume_mounts::list(self.client, self.volume).await?;
+        if self.volume.scope() == v1::VolumeScope::PerNode || !mounts.iter().all(|it| it.is_read_only) {
+            return Err(Failure::failed(
+                "a deployed service can write to the volume, or each node has its own",
+            ));
+        }
+        let mirror =
+            Mirror::plan(self.client, (self.volume, self.desired), record.stamp.full_upload, &mounts).await?;
+        Ok(Some(CopyMethod::Mirror(Box::new(mirror))))
     }
 
     fn is_emptied(&self, local: &Snapshot, record: &UploadRecord) -> bool {

@@ -10,6 +10,7 @@ use swarm_proto::v1;
 use super::super::super::exec::copy;
 use super::advice::format_paths;
 use super::archive::directory_header;
+use super::mirror::Mirror;
 use super::record::UploadRecord;
 use super::volume_mounts::VolumeMount;
 use super::{display_path, read_failure};
@@ -33,6 +34,7 @@ pub(super) enum CopyMethod {
     Tasks(BTreeMap<(String, String), Vec<(PathBuf, PathBuf)>>),
     /// No container uses the volume, so its export is imported again with the files appended.
     Import(File),
+    Mirror(Box<Mirror>),
 }
 
 impl CopyMethod {
@@ -68,7 +70,7 @@ impl PendingEdits {
     }
 
     pub async fn apply(self, client: &Client) -> Result<()> {
-        let Self { volume, directory, files, method, record } = self;
+        let Self { volume, directory, files, method, mut record } = self;
         let pack = |files: &[(PathBuf, PathBuf)]| {
             pack(Path::new(&directory), files).map_err(|error| read_failure(&directory, &error))
         };
@@ -78,13 +80,17 @@ impl PendingEdits {
                     copy::unpack_in_task(client, &task, target, pack(&files)?).await?;
                 }
             }
+            CopyMethod::Mirror(mirror) => mirror.upload(client, directory, &mut record).await?,
             CopyMethod::Import(_) if files.is_empty() => {}
             CopyMethod::Import(mut export) => {
                 let edits = pack(&files.into_iter().map(|file| (file.clone(), file)).collect::<Vec<_>>())?;
                 export.rewind()?;
                 let entries = export.metadata()?.len().saturating_sub(TAR_TRAILER_BYTES);
-                let archive = Box::new(export.take(entries).chain(io::Cursor::new(edits)));
-                copy::import(client, archive, volume.name.clone(), String::new(), true).await?;
+                let mut archive = export.take(entries).chain(io::Cursor::new(edits));
+                let request =
+                    v1::ImportVolume { name: volume.name.clone(), replace: true, ..Default::default() };
+                copy::import(client, request, move |mut out| io::copy(&mut archive, &mut out).map(drop))
+                    .await?;
             }
         }
         record.save(client, &volume).await

@@ -31,9 +31,13 @@ pub struct UploadRecord {
 }
 
 impl UploadRecord {
+    pub fn first(volume: &v1::Volume) -> Self {
+        let hashes = volume.labels.get(FILES_LABEL).map(|text| UploadedHashes::decode(text.as_bytes()));
+        Self::new(hashes, &volume.labels, created_at(volume))
+    }
+
     pub async fn read(client: &Client, volume: &v1::Volume) -> Result<Self> {
-        let first = volume.labels.get(FILES_LABEL).map(|text| UploadedHashes::decode(text.as_bytes()));
-        let first = Self::new(first, &volume.labels, created_at(volume));
+        let first = Self::first(volume);
         let request = v1::GetFileRequest { kind: v1::FileKind::Config as i32, file: volume.name.clone() };
         let config = match client.files().get(request).await {
             Err(status) if status.code() == tonic::Code::NotFound => return Ok(first),

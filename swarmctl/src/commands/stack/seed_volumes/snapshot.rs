@@ -92,6 +92,21 @@ impl Comparison {
 impl Snapshot {
     /// Reads a directory, without its `.git`, and adds the `missing` subdirectories. Returns `None` if it is too large.
     pub fn from_directory(root: &Path, missing: &BTreeSet<String>) -> io::Result<Option<Self>> {
+        Self::read(root, missing, MAX_COMPARED_FILES, MAX_COMPARED_BYTES)
+    }
+
+    /// Hashes the names, contents and modes in a directory of any size.
+    pub fn digest(root: &Path, missing: &BTreeSet<String>) -> io::Result<u64> {
+        let entries = Self::read(root, missing, usize::MAX, u64::MAX)?.unwrap_or_default().0.into_values();
+        Ok(entries.fold(0, |sum, it| it.hash.wrapping_mul(u64::from(it.mode) << 1 | 1).wrapping_add(sum)))
+    }
+
+    fn read(
+        root: &Path,
+        missing: &BTreeSet<String>,
+        max_files: usize,
+        max_bytes: u64,
+    ) -> io::Result<Option<Self>> {
         let (mut snapshot, mut bytes) = (Self::default(), 0);
         for directory in missing {
             snapshot.add(directory.into(), EntryKind::Directory, io::empty())?;
@@ -102,7 +117,7 @@ impl Snapshot {
                 let entry = entry?;
                 let (path, metadata) = (directory.join(entry.file_name()), entry.metadata()?);
                 bytes += if metadata.is_file() { metadata.len() } else { 0 };
-                if snapshot.0.len() >= MAX_COMPARED_FILES || bytes > MAX_COMPARED_BYTES {
+                if snapshot.0.len() >= max_files || bytes > max_bytes {
                     return Ok(None);
                 }
                 if metadata.is_dir() && entry.file_name() != ".git" {
@@ -112,7 +127,7 @@ impl Snapshot {
                     let target = fs::read_link(entry.path())?;
                     snapshot.add(path, EntryKind::Link, target.as_os_str().as_bytes())?;
                 } else if metadata.is_file() {
-                    let content = File::open(entry.path())?.take(MAX_COMPARED_BYTES);
+                    let content = File::open(entry.path())?.take(metadata.len());
                     snapshot.add(path, EntryKind::File, content)?.mode = metadata.mode() & PERMISSION_BITS;
                 }
             }

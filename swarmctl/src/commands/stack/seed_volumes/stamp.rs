@@ -25,22 +25,45 @@ pub struct UploadStamp {
     /// The time since the Unix epoch, by the client's clock.
     pub taken_at: Duration,
     pub has_files: bool,
+    pub full_upload: Option<FullUpload>,
+}
+
+/// A read-only directory as it was last uploaded in full.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FullUpload {
+    /// The latest modification time, in microseconds since the Unix epoch.
+    pub newest_micros: u64,
+    pub bytes: u64,
+    pub digest: u64,
 }
 
 impl UploadStamp {
     pub fn encode(&self) -> String {
         let (workspace, identity) = (self.workspace_hash.unwrap_or(0), self.path_identity.unwrap_or(0));
-        format!("{workspace:x}-{identity:x}-{:x}-{}", self.taken_at.as_nanos(), u8::from(self.has_files))
+        let full = self
+            .full_upload
+            .map(|it| format!("-{:x}-{:x}-{:x}", it.newest_micros, it.bytes, it.digest))
+            .unwrap_or_default();
+        format!(
+            "{workspace:x}-{identity:x}-{:x}-{}{full}",
+            self.taken_at.as_nanos(),
+            u8::from(self.has_files)
+        )
     }
 
     pub fn decode(text: &str) -> Option<Self> {
         let numbers: Option<Vec<u64>> = text.split('-').map(|it| u64::from_str_radix(it, 16).ok()).collect();
-        let [workspace, identity, at, has_files, ..] = numbers?[..] else { return None };
+        let [workspace, identity, at, has_files, ref full @ ..] = numbers.as_ref()?[..] else { return None };
         Some(Self {
             workspace_hash: (workspace != 0).then_some(workspace),
             path_identity: (identity != 0).then_some(identity),
             taken_at: Duration::from_nanos(at),
             has_files: has_files != 0,
+            full_upload: full.first_chunk().map(|&[newest_micros, bytes, digest]| FullUpload {
+                newest_micros,
+                bytes,
+                digest,
+            }),
         })
     }
 }
@@ -73,6 +96,7 @@ impl PathScan {
         let current = UploadStamp {
             workspace_hash: Some(workspace),
             taken_at: since_epoch(SystemTime::now()),
+            full_upload: previous_stamp.full_upload,
             ..UploadStamp::default()
         };
         let mut scan = Self {

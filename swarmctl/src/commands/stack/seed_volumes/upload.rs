@@ -52,7 +52,7 @@ pub async fn fill_volumes(
             Some(current) if is_outdated(current, &volume) => recreate_volume(client, volume).await?,
             Some(_) => {}
         }
-        let import = import_request(spec, &name, &existing);
+        let import = v1::ImportVolume { only_if_empty: true, ..import_request(spec, &name, &existing) };
         if !quiet {
             eprintln!("{name}: initializing volume from {}", describe_source(&path, &stats));
         }
@@ -62,7 +62,7 @@ pub async fn fill_volumes(
             total_bytes: stats.bytes,
             next_report: (!quiet).then(|| started + PROGRESS_INTERVAL),
         };
-        let filled = copy::import_if_empty(client, import, move |writer| {
+        let filled = copy::import(client, import, move |writer| {
             pack(Path::new(&path), &missing_directories, writer, progress)
         })
         .await;
@@ -95,7 +95,7 @@ fn is_outdated(current: &v1::Volume, desired: &v1::CreateVolumeRequest) -> bool 
 
 /// Removes and recreates an empty volume. Creation is retried until the nodes have deleted the old volume.
 async fn recreate_volume(client: &Client, volume: v1::CreateVolumeRequest) -> Result<()> {
-    client.volumes().remove(v1::RemoveVolumeRequest { name: volume.name.clone() }).await?;
+    client.volumes().remove(v1::RemoveVolumeRequest { name: volume.name.clone(), undo: None }).await?;
     let deadline = Instant::now() + DELETION_TIMEOUT;
     loop {
         match client.volumes().create(volume.clone()).await {

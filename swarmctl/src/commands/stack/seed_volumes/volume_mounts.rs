@@ -11,6 +11,7 @@ use crate::failure::Result;
 pub struct VolumeMount {
     pub target: String,
     subpath: String,
+    pub is_read_only: bool,
     /// The service's other mounts below `target`, as relative paths. They hide parts of the volume.
     nested_mounts: Vec<PathBuf>,
     /// A running task that can write to the mount.
@@ -20,6 +21,13 @@ pub struct VolumeMount {
 }
 
 impl VolumeMount {
+    /// The paths in the volume that the service's mounts are attached to.
+    pub fn mount_points(&self) -> impl Iterator<Item = String> {
+        let nested =
+            self.nested_mounts.iter().map(|it| Path::new(&self.subpath).join(it).display().to_string());
+        nested.chain([self.subpath.clone()])
+    }
+
     /// The path, relative to `target`, at which the service sees a path of the volume.
     pub fn visible_path<'a>(&self, path: &'a Path) -> Option<&'a Path> {
         let below = path.strip_prefix(&self.subpath).ok()?;
@@ -53,6 +61,7 @@ pub async fn list(client: &Client, volume: &v1::Volume) -> Result<Vec<VolumeMoun
             mounts.push(VolumeMount {
                 target: mount.target.clone(),
                 subpath: mount.volume_subpath.clone(),
+                is_read_only: mount.read_only,
                 nested_mounts: below
                     .filter(|path| !path.as_os_str().is_empty())
                     .map(Path::to_owned)

@@ -10,6 +10,7 @@
 //! | `upload` | An uploaded project directory |
 //! | `./NAME`, `./NAME/SUBPATH` | A project path in a cluster volume |
 //! | `host/NAME` | A project path that a host directory backs |
+//! | `./A-B`, `host/A-B` | The project path `./A/B`, with a volume of its own |
 //! | `/PATH` | A bind mount |
 //! | `external/NAME` | An external volume |
 //! | `NAME`, `NAME/SUBPATH` | A named volume |
@@ -68,7 +69,7 @@ fn mount_kind(
             (format!("{}{}", spec.name, target.replace('/', "_")), String::new())
         }
         [place @ ("." | "host"), name, ref subpath @ ..] => {
-            label(Stack::PATH_LABEL, &format!("./{name}"));
+            label(Stack::PATH_LABEL, &format!("./{}", name.replace('-', "/")));
             let (node, path) = (world.agents[0].node, format!("/srv/{name}"));
             host_path = (place == "host").then_some(VolumeHostPath { node, path, is_file: false });
             (format!("shop.{name}"), subpath.join("/"))

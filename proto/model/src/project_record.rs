@@ -1,0 +1,51 @@
+//! The record of where a deployment stores each path of its Compose project. See ADR 34.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProjectRecord {
+    /// By the path as the Compose files write it, e.g. `./data`.
+    pub paths: BTreeMap<String, PathRecord>,
+    /// The absolute paths of the Compose files, if the client ran on a node.
+    pub files: Vec<String>,
+    /// Whether a CI job created the stack. Later jobs store their new writable directories in volumes too.
+    pub is_from_ci: bool,
+}
+
+impl ProjectRecord {
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PathRecord {
+    pub storage: PathStorage,
+    /// For a direct mount, the path without symbolic links.
+    pub real_path: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PathStorage {
+    /// Services mount the real path on its node.
+    Direct,
+    /// Services mount a volume that started as a copy of the path.
+    Volume,
+    /// The files are part of each deployment, as configs and secrets.
+    Upload,
+}
+
+impl PathStorage {
+    pub const ALL: [Self; 3] = [Self::Direct, Self::Volume, Self::Upload];
+
+    /// The value in `x-swarm.storage`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Direct => "direct",
+            Self::Volume => "volume",
+            Self::Upload => "upload",
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! Where project paths are stored, and what happens when their data changes or goes missing.
+
+use std::fs;
+
+use swarm_tests::e2e::{Options, Output};
+
+use super::{FAST_DEPLOY_KEYS, Project};
+
+fn compose(app: &Project, mounts: &str, storage: &str) {
+    let service = format!("image: 'busybox:1', volumes: [{mounts}], {FAST_DEPLOY_KEYS}");
+    app.write(
+        "compose.yaml",
+        &format!("services: {{db: {{{service}}}}}\nx-swarm: {{storage: {{{storage}}}}}\n"),
+    );
+}
+
+fn run_with(app: &Project, line: &str, variables: &[(&str, &str)]) -> Output {
+    let mut command = app.0.ctl_command(1, line);
+    command.env_remove("SWARMCTL_PROJECT_FILES").env_remove("CI").envs(variables.iter().copied());
+    Output::of(command.current_dir(app.0.directory().join("app")))
+}
+
+#[test]
+fn storage_follows_stated_facts_and_missing_data_is_reported() {
+    let app = Project::start(Options { nodes: 1, ..Options::default() });
+    app.0.ctl_ok("token create other --stack blog");
+    app.write("data/table", "rows");
+    app.write(".git/HEAD", "ref: refs/heads/main\n");
+    for (flag, stated, ci, expected) in [
+        ("", "", "", "./data: direct"),
+        ("", "", "false", "./data: direct"),
+        ("", "", "true", "./data: volume"),
+        ("--project-files auto", "", "true", "./data: direct"),
+        ("", "./data: direct", "true", "./data: direct"),
+        ("", "data/: volume", "", "./data: volume"),
+        ("", "./data: upload", "", "./data: upload"),
+        ("--project-files upload", "", "", "cannot run git"),
+        ("--project-files upload", "./data: volume", "", "./data: volume"),
+        ("--project-files upload", "./data: direct", "", "requires an admin on a node"),
+        ("", "./date: volume", "", "is not a relative path that a service mounts"),
+        ("", "./data: disk", "", "must be direct, volume or upload"),
+    ] {
+        compose(&app, "./data:/data", stated);
+        let plan = run_with(&app, &format!("stack plan {flag}"), &[("CI", ci), ("PATH", "/none")]);
+        assert!(format!("{plan:?}").contains(expected), "{flag} {stated} {ci}: {plan:?}");
+    }
+    compose(&app, "./data:/data", "");
+    run_with(&app, "up -p job", &[("CI", "true")]).assert_exit(0, "CI is set");
+    run_with(&app, "up", &[]).assert_code(0);
+    run_with(&app, "stack plan -p staging", &[]).assert_exit(2, "the running stack app also writes");
+    compose(&app, "./data:/data, ./new:/new", "");
+    for (stack, storage) in [("job", "volume"), ("app", "direct")] {
+        let plan = run_with(&app, &format!("stack plan -p {stack}"), &[("CI", "true")]);
+        assert!(plan.stdout.contains(&format!("./data: {storage}\nstorage of ./new: {storage}")), "{plan:?}");
+    }
+    compose(&app, "./data:/data", "./data: volume");
+    run_with(&app, "up", &[]).assert_error("already mount");
+
+    let [data, moved] = ["app/data", "moved"].map(|it| app.0.directory().join(it));
+    fs::rename(&data, &moved).unwrap();
+    fs::create_dir(&data).unwrap();
+    app.0.ctl(&["volume", "backup", "app.data", "--to", &app.0.path("")]).assert_error("was replaced");
+    app.0.wait_output(1, "status", |it| it.code != 0 && it.stdout.contains("data is missing"));
+    fs::rename(&moved, &data).unwrap();
+    app.0.wait_output(1, "status", |it| it.code == 0);
+    app.0.finish();
+}
+
+#[test]
+fn a_read_only_directory_of_any_size_is_delivered_unless_its_volume_has_other_data() {
+    let app = Project::start(Options { nodes: 1, ..Options::default() });
+    ["site/index", "site/old/page", "site/settings"].iter().for_each(|name| app.write(name, "1"));
+    app.write("settings", "mounted");
+    compose(&app, "'./site:/site:ro', './settings:/site/settings:ro'", "");
+    app.run(0, "up");
+    app.write("site/video", &"x".repeat(17 << 20));
+    app.run(0, "up");
+    app.write("site/index", "2");
+    fs::remove_dir_all(app.0.directory().join("app/site/old")).unwrap();
+    app.run(2, "stack plan");
+    app.run(0, "up");
+    assert_eq!(app.shell("db", "cd /site; echo *; cat index settings"), "index settings video\n2mounted");
+    app.write("site/index", "2");
+    app.run(0, "stack plan");
+
+    fs::write(app.0.data(1).join("volumes/app.site/photo"), "only here").unwrap();
+    app.write("site/index", "3");
+    app.run(0, "up").assert_exit(0, "photo was written to the volume");
+    assert_eq!(app.shell("db", "cat /site/photo"), "only here");
+    app.0.finish();
+}
