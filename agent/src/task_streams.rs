@@ -177,10 +177,7 @@ impl StreamContext {
             Some(What::Stats(request)) => stats::stream_stats(self, task, &request.task_ids, halves).await,
             Some(What::Top(_)) => stats::send_process_list(self, task, halves).await,
             Some(What::Kill(_)) => self.signal(task, Signal::KILL, halves).await,
-            Some(What::Restart(_)) => match self.queries.restart(task).await {
-                true => send_success(halves).await,
-                false => reject(halves, start_rejection(NOT_RESTARTABLE_MESSAGE.to_owned())).await,
-            },
+            Some(What::Restart(_)) => self.restart(task, halves).await,
             Some(What::Pause(request)) => match self.executor.set_paused(task, request.is_paused).await {
                 Ok(()) => send_success(halves).await,
                 Err(reason) => reject(halves, start_rejection(reason)).await,
@@ -215,6 +212,16 @@ impl StreamContext {
                 | What::ExamineNetworks(_),
             )
             | None => reject(halves, start_rejection(UNSUPPORTED_MESSAGE.to_owned())).await,
+        }
+    }
+
+    async fn restart(&self, task: TaskId, halves: StreamHalves) -> Result<(), Status> {
+        if let Some((summary, store)) = self.queries.task_summary(task).await.zip(self.executor.volumes()) {
+            summary.assignment.volume_sources.keys().for_each(|volume| store.accept_host_path(volume));
+        }
+        match self.queries.restart(task).await {
+            true => send_success(halves).await,
+            false => reject(halves, start_rejection(NOT_RESTARTABLE_MESSAGE.to_owned())).await,
         }
     }
 

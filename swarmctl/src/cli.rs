@@ -17,6 +17,7 @@ mod network;
 mod node;
 mod oidc;
 mod preview;
+mod project_files;
 mod provision;
 mod prune;
 mod registry;
@@ -59,6 +60,7 @@ pub use image::ImageCommand;
 pub use network::{CreateNetworkArgs, NetworkCommand, NetworkOption};
 pub use node::{Availability, DrainArgs, NodeChange, NodeCommand, Role};
 pub use preview::PreviewArgs;
+pub use project_files::ProjectFiles;
 pub use provision::{
     AddNodeArgs, CreateClusterArgs, MaintainArgs, NewHostsArgs, RebootPolicy, UpgradeClusterArgs,
 };
@@ -70,7 +72,7 @@ pub use run::RunArgs;
 pub use service::{LogDisplayArgs, LogSource, LogsArgs, RelocateArgs, ServiceCommand, TaskCommand, WaitArgs};
 pub use stack::{
     ConfigArgs, ConfigSectionArgs, DeployArgs, DownArgs, ForegroundArgs, ImageArgs, ModelFormat, ProjectArgs,
-    ProjectFiles, Pull, SecretCommandArgs, StackCommand, StackRestoreArgs, StackSpecArgs, UpArgs, UpOptions,
+    Pull, SecretCommandArgs, StackCommand, StackRestoreArgs, StackSpecArgs, UpArgs, UpOptions,
 };
 pub use token::{CreateTokenArgs, OperatorTokenArgs, SetScopeArgs, TokenCommand};
 pub use ui::UiArgs;

@@ -63,9 +63,32 @@ pub(super) fn build_mounts(
     let uncovered: Vec<&String> =
         declared.filter(|target| !is_covered(target)).take(MAX_IMAGE_VOLUMES).collect();
     mounts.extend(uncovered.into_iter().map(|target| anonymous_volume(target.clone(), false, true)));
+    if !spec.mounts.is_empty() {
+        mounts.extend(trash_masks(&mounts, volumes));
+    }
     // Mount parents first, or they would hide the mounts nested in them.
     mounts.sort_by_key(|mount| Path::new(mount.target()).components().count());
     Ok(mounts)
+}
+
+/// Hides the trash inside a mount point from cleanup jobs and later stacks. The masks are writable, because many
+/// entrypoints run `chown -R` on their data.
+fn trash_masks(mounts: &[swarm_runtime::Mount], volumes: &VolumeStore) -> Vec<swarm_runtime::Mount> {
+    let mask = |mount: &swarm_runtime::Mount, slot: &Path| {
+        let swarm_runtime::Mount::Bind { source, target, .. } = mount else { return None };
+        let name = slot.file_name().filter(|_| slot.parent() == Some(source))?;
+        let target = Path::new(target).join(name).to_str()?.to_owned();
+        Some(swarm_runtime::Mount::Tmpfs {
+            target,
+            size_bytes: 4096,
+            mode: TMPFS_MODE,
+            readonly: false,
+            exec: false,
+            owner: None,
+        })
+    };
+    let slots = volumes.trash().exposed_slots();
+    slots.iter().flat_map(|slot| mounts.iter().filter_map(|mount| mask(mount, slot))).collect()
 }
 
 /// Returns the sources of the spec's bind mounts. A missing source is created only if every mount of it allows that.

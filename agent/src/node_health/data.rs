@@ -39,9 +39,17 @@ impl DataCheck {
             if let Some(container) =
                 executor.container(task.task).filter(|_| is_due && probe.thread.is_none())
             {
-                // An error means that the container has exited.
-                probe.thread =
-                    std::thread::Builder::new().spawn(move || container.detached_mounts().ok()?.pop()).ok();
+                let (store, task) = (executor.volumes().cloned(), task.clone());
+                let find = move || {
+                    let replaced = || {
+                        task.volume_sources
+                            .iter()
+                            .find_map(|(name, it)| store.as_ref()?.find_replaced(name, it.path.as_ref()))
+                    };
+                    // An error means that the container has exited.
+                    container.detached_mounts().ok()?.pop().or_else(replaced)
+                };
+                probe.thread = std::thread::Builder::new().spawn(find).ok();
                 probe.started = Some(Instant::now());
             }
             self.probes.insert((task.task, *pid), probe);

@@ -22,6 +22,7 @@ use super::volume::{ChunkReader, send_result, send_started};
 use super::{StreamContext, StreamHalves, reject, send_message};
 use crate::container::command_arguments;
 use crate::executor::run_command;
+use crate::node_health::data::describe;
 use crate::volumes::host_path::ReadableVolume;
 use crate::volumes::replace::Content;
 use crate::volumes::{MAX_COUNTED_FILES, VolumeStore, archive};
@@ -55,7 +56,7 @@ pub async fn back_up(
     send_started(node, &name, &outbound).await;
     let work = async {
         if let Some(path) = host_path {
-            check_attached(node, &name, &path).await?;
+            check_attached(node, name.clone(), path).await?;
         }
         if let (Some(task), Some(before)) = (task, request.before) {
             run_pre_backup_command(node, task, before).await?;
@@ -174,22 +175,21 @@ async fn run_until_disconnect(
     send_result(done, (inbound, outbound.clone())).await
 }
 
-/// Fails if the volume's tasks use another directory than the one that is now at its host path.
-async fn check_attached(node: &StreamContext, volume: &str, path: &Path) -> io::Result<()> {
-    for task in node.queries.running_tasks().await.iter().filter(|it| it.volume_sources.contains_key(volume))
-    {
-        let Some(container) = node.executor.container(task.task) else { continue };
-        let detached = tokio::task::spawn_blocking(move || container.detached_mounts())
-            .await
-            .map_err(io::Error::other)?;
-        if let Some(mount) = detached.unwrap_or_default().iter().find(|it| it.source.starts_with(path)) {
-            return Err(io::Error::other(format!(
-                "no backup was created: {}",
-                crate::node_health::data::describe(mount)
-            )));
-        }
+/// Fails if the directory at the host path is not the one that the volume's services were started with.
+async fn check_attached(node: &StreamContext, volume: String, path: PathBuf) -> io::Result<()> {
+    let (tasks, executor) = (node.queries.running_tasks().await, node.executor.clone());
+    let find = move || {
+        let users = tasks.iter().filter(|it| it.volume_sources.contains_key(&volume));
+        let mut detached =
+            users.filter_map(|it| executor.container(it.task)?.detached_mounts().ok()).flatten();
+        detached
+            .find(|it| it.source.starts_with(&path))
+            .or_else(|| executor.volumes()?.find_replaced(&volume, &path))
+    };
+    match tokio::task::spawn_blocking(find).await.map_err(io::Error::other)? {
+        Some(mount) => Err(io::Error::other(format!("no backup was created: {}", describe(&mount)))),
+        None => Ok(()),
     }
-    Ok(())
 }
 
 async fn run_pre_backup_command(

@@ -30,7 +30,7 @@ pub enum IfNotEmpty {
     Skip,
 }
 
-/// The node, and what the leader has told it about the volume of a stream.
+/// The node, and the leader's instructions for the volume of a stream.
 #[derive(Clone)]
 pub struct DataAccess {
     pub executor: Arc<dyn Executor>,
@@ -83,14 +83,14 @@ impl DataAccess {
                 .mounted_sources()?
                 .iter()
                 .any(|it| paths.iter().any(|path| it.starts_with(path)));
-            let refusal = if is_mounted && request.mirror.is_none() {
+            let rejection = if is_mounted && request.mirror.is_none() {
                 "is in use by a running task: nothing was changed"
             } else if if_not_empty != IfNotEmpty::Replace && !target.is_empty()? {
                 "is not empty; to replace its contents, add --force"
             } else {
                 return Ok(());
             };
-            Err(io::Error::other(format!("volume {name} {refusal}")))
+            Err(io::Error::other(format!("volume {name} {rejection}")))
         };
         check_unused(&target)?;
         store.replace(request, content, |now| {
@@ -152,6 +152,9 @@ pub async fn import(
             (None, key) => (TrashCause::Undo, Content::Trashed(key)),
         };
         let request = Replacement { mirror: mirror.as_ref(), ..data.replacement(&name, cause) };
+        if dry_run && cause == TrashCause::Undo {
+            data.store()?.trash().hold(&trash_key, &data.rules.access)?;
+        }
         match dry_run {
             true => data.check(&request).map(|_| OldData::NotRemoved),
             false => data.replace(&request, content, if_not_empty),

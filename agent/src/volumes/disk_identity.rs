@@ -189,13 +189,13 @@ impl VolumeStore {
         fs::read_to_string(self.record_path(name)).ok()?.parse().ok()
     }
 
-    fn record_path(&self, name: &str) -> PathBuf {
+    pub(super) fn record_path(&self, name: &str) -> PathBuf {
         self.records_directory.join(format!("{name}.{VOLUME_RECORD_EXTENSION}"))
     }
 }
 
 /// Returns the creation time in nanoseconds since the Unix epoch, or `None` if the file system has none.
-fn creation_time(directory: &Path) -> io::Result<Option<u128>> {
+pub(super) fn creation_time(directory: &Path) -> io::Result<Option<u128>> {
     let created = fs::metadata(directory)?.created().ok();
     Ok(created.and_then(|created| created.duration_since(UNIX_EPOCH).ok()).map(|since| since.as_nanos()))
 }

@@ -19,7 +19,7 @@ use swarm_remove::remove_tree;
 use swarm_volume::{delete_copies, incoming_dir_name, remove_stale_copies};
 
 use super::directory::{Directory, rename};
-use super::trash::{Claim, DataLayout, DataLocation, NEW, OLD, Phase, TrashRecord, has_room};
+use super::trash::{Claim, DataLayout, DataLocation, NEW, OLD, Phase, TrashRecord, has_spare_space};
 use super::{VolumeStore, archive, volume_names};
 pub(crate) use sweep::Disks;
 
@@ -70,6 +70,13 @@ impl VolumeStore {
         self.trash().await_settled(request.volume)?;
         let mut target = DataLocation::resolve(self.directory(), request)?;
         target.check_owner(self.directory(), &request.rules.protected_paths)?;
+        if request.cause == TrashCause::Undo && !has_spare_space(target.container())? && !target.is_empty()? {
+            return Err(io::Error::other(format!(
+                "less than a fifth of the disk is free, so the undo would purge the present data of volume {}. \
+                 Free some space within an hour, or add --as NEW",
+                request.volume
+            )));
+        }
         if let Some(mirror) = request.mirror {
             mirror::check_unchanged(&target, mirror)?;
             target.layout = DataLayout::Live(mirror.mount_points.iter().map(PathBuf::from).collect());
@@ -91,7 +98,9 @@ impl VolumeStore {
             Content::Nothing | Content::Archive(_) | Content::CopyOf(_) => None,
         };
         let metadata = trash_metadata(request, recovered.as_ref());
-        if matches!(content, Content::Nothing) && (metadata.is_none() || !has_room(target.container())?) {
+        if matches!(content, Content::Nothing)
+            && (metadata.is_none() || !has_spare_space(target.container())?)
+        {
             return self.purge(request.volume, &target).map(|()| OldData::Deleted);
         }
         let is_near = |it: &&Claim<'_>| {

@@ -27,6 +27,8 @@ pub(super) const OLD: &str = "old";
 const FREE_SPACE_DIVISOR: u64 = 5;
 /// How long a task waits for the renames of an operation on its volume.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long an entry is safe from expiry and lack of space after an undo has chosen it.
+const HOLD_TIME: Duration = Duration::from_secs(3600);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -114,6 +116,8 @@ pub(crate) struct Trash {
     /// The parsed records, by file name. The lock also keeps a scan from missing a record that is being renamed.
     cache: Mutex<BTreeMap<PathBuf, Entry>>,
     claimed_keys: Mutex<BTreeSet<String>>,
+    /// The entries that an undo is about to recover, each with the start of that undo.
+    held_keys: Mutex<BTreeMap<String, Instant>>,
 }
 
 impl Trash {
@@ -122,6 +126,7 @@ impl Trash {
             directory: volumes.join(TRASH_DIRECTORY),
             cache: Mutex::default(),
             claimed_keys: Mutex::default(),
+            held_keys: Mutex::default(),
         }
     }
 
@@ -144,8 +149,11 @@ impl Trash {
                 .as_ref()
                 .is_some_and(|metadata| access.allows(&metadata.terms, it.target.host_path.is_some()))
         };
-        let is_kept =
-            |it: &Entry| it.phase == Phase::Kept && is_allowed(&it.record) && self.slot_path(it).is_some();
+        let is_kept = |it: &Entry| {
+            it.phase == Phase::Kept
+                && is_allowed(&it.record)
+                && self.slot_path(it).is_some_and(|slot| slot.join(OLD).symlink_metadata().is_ok())
+        };
         self.scan().into_iter().filter(is_kept).collect()
     }
 
@@ -155,6 +163,35 @@ impl Trash {
         let missing =
             || io::Error::other("the data is no longer in the trash, or another command is using it");
         entry.and_then(|entry| self.claim(entry)).ok_or_else(missing)
+    }
+
+    /// Protects an entry while an undo stops services and moves volumes, which may fill the disk.
+    pub fn hold(&self, key: &str, access: &TrashAccess) -> io::Result<()> {
+        let _claim = self.take(key, access)?;
+        let mut held = self.held_keys.lock();
+        held.retain(|_, since| since.elapsed() < HOLD_TIME);
+        held.insert(key.to_owned(), Instant::now());
+        Ok(())
+    }
+
+    pub(super) fn is_held(&self, key: &str) -> bool {
+        self.held_keys.lock().get(key).is_some_and(|since| since.elapsed() < HOLD_TIME)
+    }
+
+    /// Returns the slots that are inside a mount point, by each path under which a container may mount them.
+    pub fn exposed_slots(&self) -> BTreeSet<PathBuf> {
+        let mut slots = BTreeSet::new();
+        for Entry { key, record, phase, .. } in self.scan() {
+            if phase == Phase::Kept && record.target.layout == DataLayout::MountPoint {
+                let named = record
+                    .target
+                    .host_path
+                    .as_ref()
+                    .map_or_else(|| self.directory.with_file_name(&record.volume), PathBuf::from);
+                slots.extend([&named, &record.target.path].map(|it| it.join(slot_name(&key))));
+            }
+        }
+        slots
     }
 
     /// Returns `None` if another operation uses the entry, or has changed it since the scan.
@@ -296,7 +333,7 @@ fn read_entry(path: &Path) -> Option<Entry> {
 }
 
 /// Whether the disk of `path` can keep removed data. As in `df`, blocks that are reserved for root do not count.
-pub(super) fn has_room(path: &Path) -> io::Result<bool> {
+pub(super) fn has_spare_space(path: &Path) -> io::Result<bool> {
     let disk = rustix::fs::statvfs(path)?;
     let usable_blocks = disk.f_blocks.saturating_sub(disk.f_bfree).saturating_add(disk.f_bavail);
     Ok(disk.f_bavail >= usable_blocks / FREE_SPACE_DIVISOR

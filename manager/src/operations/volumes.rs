@@ -71,7 +71,10 @@ impl Operations {
             let text = "access to volume data requires the deployer or admin role";
             return Err(ApiError::Denied(text.to_owned()).into());
         }
-        if let Some(access) = access {
+        // A dry run may examine the volume's files, so it needs the scope of the import.
+        let exists = async || self.query(&Principal::Manager, GetAnyVolume(volume.clone())).await.is_ok();
+        let is_dry_import = access.is_none() && backups.is_none() && replacement.is_some() && exists().await;
+        if let Some(access) = access.or(is_dry_import.then_some(VolumeAccessKind::Import)) {
             // The node is chosen below, and does not matter to the scope.
             let node = NodeId::from_u128(0);
             self.check_scope(&by, || {
@@ -137,7 +140,11 @@ impl Operations {
         volume: &str,
         node: NodeId,
     ) -> Result<Option<HostSource>, OperationError> {
-        let view = self.query(by, GetAnyVolume(volume.to_owned())).await?;
+        let view = match self.query(by, GetAnyVolume(volume.to_owned())).await {
+            // An undo is checked before it creates the volume.
+            Err(OperationError::Api(ApiError::NotFound { .. })) => return Ok(None),
+            view => view?,
+        };
         let Some(directory) = view.volume.host_path_on(node) else { return Ok(None) };
         Ok(Some(directory.to_host_source(&self.query(&Principal::Manager, GetSecrets).await?.bind_paths)))
     }

@@ -3,6 +3,7 @@
 use clap::{Args, Subcommand, ValueEnum};
 
 use super::preview::parse_preview_name;
+use super::project_files::{ModeParser, ProjectFiles, StatedMode};
 use super::{FormatArgs, ListArgs, LogDisplayArgs, PreviewArgs, S3Args, StopTimeout, WaitArgs};
 use crate::parse;
 
@@ -221,9 +222,9 @@ pub struct StackSpecArgs {
     /// Let services stop mounting this volume, although that leaves a path without its data; the volume is kept
     #[arg(long, value_name = "VOLUME")]
     pub unmount_volume: Vec<String>,
-    /// How services get relative bind sources such as ./data [default: auto; if CI is set, a new stack's writable directories become volumes]
-    #[arg(long, value_enum, env = ProjectFiles::ENV_VAR, value_name = "MODE")]
-    pub project_files: Option<ProjectFiles>,
+    /// How services get relative bind sources such as ./data; without this flag, a CI job copies writable directories
+    #[arg(long, value_parser = ModeParser, default_value = "auto", env = ProjectFiles::ENV_VAR, value_name = "MODE")]
+    pub project_files: StatedMode,
     /// If an uploaded directory was replaced locally, keep the data in its volume and copy only the edited files
     #[arg(long)]
     pub merge_local_files: bool,
@@ -245,30 +246,6 @@ pub struct DeployArgs {
     /// Wait until the services are running and healthy, even with --detach
     #[arg(long = "wait")]
     pub wait_anyway: bool,
-}
-
-/// How services get the files of the project.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
-pub enum ProjectFiles {
-    /// Mount the real paths if swarmctl runs on a node, and upload them otherwise
-    #[default]
-    Auto,
-    /// Fail unless swarmctl runs on a node; also switch uploaded files and paths of an earlier project directory
-    Direct,
-    /// Upload new paths even on a node, e.g. from a temporary checkout
-    Upload,
-}
-
-impl ProjectFiles {
-    const ENV_VAR: &str = "SWARMCTL_PROJECT_FILES";
-
-    /// Reads the mode from the environment, for commands without `--project-files`.
-    pub fn from_environment() -> Result<Option<Self>, String> {
-        let Ok(value) = std::env::var(Self::ENV_VAR) else { return Ok(None) };
-        clap::ValueEnum::from_str(&value, false)
-            .map(Some)
-            .map_err(|_| format!("invalid {}={value:?}: use auto, direct or upload", Self::ENV_VAR))
-    }
 }
 
 // The flag has no environment variable, so that only a command line can make swarmctl run a command.

@@ -66,6 +66,7 @@ pub const COMMANDS: &[(&str, &str)] = &[
     ("volume backups", "archived"),
     ("volume inspect", "data archived moving local"),
     ("volume ls", ""),
+    ("volume trash", ""),
 ];
 
 /// Objects whose keys are data or display text. Their keys are recorded as `*`.

@@ -152,6 +152,7 @@ fn start_container(
     drop(start_guard);
     match started {
         Ok(container) => {
+            containers.storage.volumes().record_host_identities(assignment);
             containers.log_forwarding.mark_running(task);
             let container = Arc::new(container);
             containers.node.tasks.upsert(task, |local| local.container = Some(Arc::clone(&container)));

@@ -7,7 +7,7 @@ use swarm_model::TrashCause;
 use super::{OldData, mirror};
 use crate::volumes::VolumeStore;
 use crate::volumes::directory::Directory;
-use crate::volumes::trash::{Claim, DataLayout, DataLocation, NEW, OLD, Phase, TrashRecord, has_room};
+use crate::volumes::trash::{Claim, DataLayout, DataLocation, NEW, OLD, Phase, TrashRecord, has_spare_space};
 
 impl VolumeStore {
     /// Takes an operation from [`Phase::Clearing`] or [`Phase::Filling`] to [`Phase::Kept`] or [`Phase::Deleting`].
@@ -35,6 +35,7 @@ impl VolumeStore {
         }
         // The periodic scan may have recorded the old directory again.
         self.forget_identity(&record.volume)?;
+        self.accept_host_path(&record.volume);
         let old_data = dispose(&record, &slot).map_err(failed)?;
         claim.advance(if old_data == OldData::InTrash { Phase::Kept } else { Phase::Deleting })?;
         Ok(old_data)
@@ -89,7 +90,7 @@ fn dispose(record: &TrashRecord, slot: &Directory) -> io::Result<OldData> {
         }
         return parent.sync().map(|()| OldData::NotRemoved);
     }
-    Ok(if record.metadata.is_some() && has_room(&slot.join("."))? {
+    Ok(if record.metadata.is_some() && has_spare_space(&slot.join("."))? {
         OldData::InTrash
     } else {
         OldData::Deleted

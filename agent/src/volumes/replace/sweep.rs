@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use crate::volumes::VolumeStore;
 use crate::volumes::directory::Directory;
-use crate::volumes::trash::{Entry, Phase, has_room};
+use crate::volumes::trash::{Entry, Phase, has_spare_space};
 
 /// Beyond this number, the stack with the most entries loses its oldest one.
 const MAX_ENTRIES: usize = 1024;
@@ -39,10 +39,13 @@ impl VolumeStore {
         if entry.phase.is_swapping() {
             return self.trash().claim(entry).map_or(Ok(()), |mut claim| self.swap(&mut claim).map(drop));
         }
+        if entry.phase == Phase::Kept && self.trash().is_held(&entry.key) {
+            return Ok(());
+        }
         let slot = self.trash().slot_path(&entry);
-        let lacks_room = slot.as_ref().is_some_and(|slot| has_room(slot).is_ok_and(|has| !has));
+        let lacks_space = slot.as_ref().is_some_and(|slot| has_spare_space(slot).is_ok_and(|has| !has));
         let is_due = match slot {
-            Some(_) => entry.phase != Phase::Kept || entry.remaining(now).is_zero() || lacks_room,
+            Some(_) => entry.phase != Phase::Kept || entry.remaining(now).is_zero() || lacks_space,
             None => {
                 entry.since + MISSING_SLOT_GRACE < now && entry.remaining(now - MISSING_SLOT_GRACE).is_zero()
             }
@@ -53,9 +56,13 @@ impl VolumeStore {
         };
         let volume = claim.entry.record.volume.clone();
         claim.delete()?;
-        tracing::info!(volume, lacks_room, "deleted removed data from the trash");
+        match lacks_space {
+            true => tracing::warn!(volume, "the disk is short of space; deleted data from the trash"),
+            false => tracing::info!(volume, "deleted data from the trash"),
+        }
         // Some file systems free the space later, and the next entry must not be deleted meanwhile.
-        slot.filter(|_| lacks_room).map_or(Ok(()), |slot| Directory::open_parent(&slot)?.0.sync_file_system())
+        slot.filter(|_| lacks_space)
+            .map_or(Ok(()), |slot| Directory::open_parent(&slot)?.0.sync_file_system())
     }
 }
 

@@ -201,7 +201,7 @@ fn a_users_directory_is_not_replaced_if_it_holds_other_data() {
         ),
     ];
     for place in [Place::Directory, Place::Disk, Place::Link] {
-        for (arrange, refusal) in cases {
+        for (arrange, rejection) in cases {
             let mut node = Node::new(place);
             let other = node.home.path().join("other");
             arrange(&node.data, &other);
@@ -211,10 +211,10 @@ fn a_users_directory_is_not_replaced_if_it_holds_other_data() {
             }];
             let (before, result) = (files(&node.data), node.run(TrashCause::Restore));
             assert!(
-                format!("{result:?}").contains(refusal.unwrap_or("InTrash")),
-                "{place:?} {refusal:?}: {result:?}"
+                format!("{result:?}").contains(rejection.unwrap_or("InTrash")),
+                "{place:?} {rejection:?}: {result:?}"
             );
-            assert_eq!(files(&node.data) == before, refusal.is_some());
+            assert_eq!(files(&node.data) == before, rejection.is_some());
         }
     }
 }
@@ -237,7 +237,19 @@ fn the_trash_gives_way_to_time_and_space_oldest_first() {
     assert_eq!(node.run(TrashCause::Import).unwrap(), OldData::Deleted);
     fs::write(node.data.join("large"), vec![1; DISK_BYTES]).expect_err("the disk is full");
     assert_eq!(node.run(TrashCause::Removal).unwrap(), OldData::Deleted);
-    assert!(has_room(node.home.path()).unwrap() && !node.data.exists());
+    assert!(has_spare_space(node.home.path()).unwrap() && !node.data.exists());
+}
+
+#[test]
+fn an_undo_that_fills_the_disk_loses_neither_version() {
+    let node = Node::new(Place::Store);
+    node.run(TrashCause::Removal).unwrap();
+    let (store, keys) = (node.store(), node.keys());
+    store.trash().hold(&keys[0], &node.rules.access).unwrap();
+    write(&node.data.join("moved here"), &"x".repeat(DISK_BYTES / 10 * 9));
+    store.sweep(Disks::Store, SystemTime::now());
+    assert!(node.run(TrashCause::Undo).unwrap_err().to_string().contains("would purge"));
+    assert_eq!((node.keys(), files(&node.data).len()), (keys, 1));
 }
 
 #[test]

@@ -56,7 +56,8 @@ impl LocalTree {
                 );
                 continue;
             }
-            let exists = context.volume(&object_name(&project.project_name, &path)).is_some();
+            let volume = context.volume(&object_name(&project.project_name, &path));
+            let (exists, is_mounted) = (volume.is_some(), volume.is_some_and(|it| it.is_mounted));
             let kind = match context.classify_path(&source, is_written) {
                 // A file or directory that is already in a volume stays there.
                 data @ LocalPathKind::DataFile { .. } if !exists => {
@@ -64,6 +65,10 @@ impl LocalTree {
                 }
                 data @ LocalPathKind::DataDirectory { .. } if !exists => {
                     context.tracked_files(&source).unwrap_or(data)
+                }
+                // An empty directory, e.g. of a checkout that was not built, does not replace the files in use.
+                LocalPathKind::UploadedDirectory(files) if files.is_empty() && is_mounted => {
+                    LocalPathKind::DataDirectory { reason: String::new() }
                 }
                 kind => kind,
             };

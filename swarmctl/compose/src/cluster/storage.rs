@@ -19,14 +19,18 @@ pub fn stated_storage(project: &Project) -> Result<BTreeMap<String, PathStorage>
         let invalid = || {
             node.error("must be a mapping of mounted paths").advice("write e.g. `storage: {./data: volume}`")
         };
-        let entry = |(path, value): (&String, &Node)| {
+        let mut stated = BTreeMap::new();
+        for (path, value) in node.map().ok_or_else(invalid)? {
+            let error = |text: &str| value.error(format!("lists {path:?}, which {text}"));
             let storage = PathStorage::ALL.into_iter().find(|it| it.name() == node.text_of(path));
-            let storage =
-                storage.ok_or_else(|| value.error("must be direct, volume or upload").under_key(path))?;
-            let unknown = || value.error("is not a relative path that a service mounts").under_key(path);
-            Ok((find_source(project, path).ok_or_else(unknown)?, storage))
-        };
-        node.map().ok_or_else(invalid)?.iter().map(entry).collect::<Result<_, Error>>()
+            let storage = storage.ok_or_else(|| error("must be direct, volume or upload"))?;
+            let source = find_source(project, path)
+                .ok_or_else(|| error("is not a relative path that a service mounts"))?;
+            if stated.insert(source, storage).is_some_and(|other| other != storage) {
+                return Err(error("has another storage under a different spelling"));
+            }
+        }
+        Ok::<_, Error>(stated)
     };
     read().map_err(|error| error.under_key("storage").under_key("x-swarm"))
 }

@@ -35,10 +35,15 @@ pub async fn warn(client: &Client, services: &[v1::ServiceSpec], changes: &[v1::
             .collect();
         let names: Vec<&str> = members.iter().map(|(name, _)| *name).collect();
         if !moves.is_empty() && names.iter().any(|name| is_new(name)) {
+            let is_project_path = |it: &&v1::Volume| it.labels.contains_key(swarm_model::Stack::PATH_LABEL);
+            let placement = match members.iter().flat_map(|it| &it.1).any(is_project_path) {
+                true => "constraints: [node.hostname==ITS_OWN_NODE]",
+                false => "max_replicas_per_node: 1",
+            };
             eprintln!(
                 "warning: {} have the same image and separate volumes, but run on one node. If they are members of a \
                  replicated database, add this line to each, which spreads new volumes:\n    \
-                 deploy: {{placement: {{max_replicas_per_node: 1}}}}\n  To spread the existing volumes:\n    {}",
+                 deploy: {{placement: {{{placement}}}}}\n  To spread the existing volumes:\n    {}",
                 names.join(", "),
                 moves.join(" && ")
             );

@@ -79,12 +79,8 @@ pub async fn translate(
     let cluster = ClusterSnapshot::read(client, name, &draft).await?;
     let node = find_node(client, &cluster, &draft, volumes, mode).await?;
     let mut temporary = record::writable_directories(project, &draft);
-    temporary.retain(|it| {
-        is_ci
-            && draft.project.is_from_ci
-            && node.is_some()
-            && !cluster.is_uploaded(&draft, &draft.project_paths[it])
-    });
+    let is_temporary = is_ci && draft.project.is_from_ci && node.is_some();
+    temporary.retain(|_| is_temporary);
     let planner =
         HostPathPlanner { cluster: &cluster, draft: &draft, volumes, node, mode, temporary: &temporary };
     check_readable(&context, |source| planner.may_prefer_upload(source))?;
@@ -96,13 +92,15 @@ pub async fn translate(
     }
     let mut context = LocalContext::new(project, volumes).map_err(project::to_failure)?;
     context.host_paths = host_paths;
-    context.decided.extend(temporary.into_iter().map(|source| (source, PathStorage::Volume)));
     let mut stack = Stack::new(project, &context).map_err(project::to_failure)?;
     actions.missing_dirs = assign_host_paths(&mut stack, directories);
     stack.notes.extend(notes);
     stack.project = draft.project;
     stack.project.files.extend(node.iter().flat_map(|_| record::compose_files(&project.application)));
     record::record_paths(&mut stack, volumes)?;
+    if is_temporary {
+        record::print_ci_notes(&stack, volumes, &temporary);
+    }
     check_readable(&context, |source| {
         stack.project_paths.get(source).is_some_and(|it| it.volume.as_ref() == Some(&it.dedicated_volume))
     })?;
@@ -185,7 +183,7 @@ struct HostPathPlanner<'a> {
     volumes: &'a Volumes,
     node: Option<&'a v1::Node>,
     mode: ProjectFiles,
-    /// The writable directories of a CI job's checkout, which become volumes.
+    /// The writable directories of a CI job's checkout, which are stored as if from a laptop.
     temporary: &'a [String],
 }
 
@@ -253,7 +251,7 @@ impl HostPathPlanner<'_> {
         let source = Some(Path::new(source))
             .filter(|it| !it.is_file() && !self.draft.stated_storage.contains_key(source))?;
         if self.temporary.iter().any(|it| source.starts_with(it) || Path::new(it).starts_with(source)) {
-            return Some("CI is set, and a job's checkout is usually deleted; to mount it anyway, deploy a new stack with --project-files direct".to_owned());
+            return Some("CI is set".to_owned());
         }
         let mut stated = self.draft.stated_storage.iter();
         stated

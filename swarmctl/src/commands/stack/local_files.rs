@@ -50,7 +50,7 @@ pub struct LocalContext<'a> {
     /// The volumes that use a node's path, and so get no upload.
     pub host_paths: BTreeMap<String, LocalPathKind>,
     /// The paths whose storage does not depend on their files.
-    pub decided: BTreeMap<String, PathStorage>,
+    stated: BTreeMap<String, PathStorage>,
     /// Collects the errors for the directories whose repository cannot be read. They are translated as volumes.
     pub unreadable: RefCell<BTreeMap<String, String>>,
 }
@@ -60,7 +60,7 @@ impl<'a> LocalContext<'a> {
         Ok(Self {
             volumes,
             host_paths: BTreeMap::new(),
-            decided: stated_storage(project)?,
+            stated: stated_storage(project)?,
             unreadable: RefCell::default(),
         })
     }
@@ -68,7 +68,7 @@ impl<'a> LocalContext<'a> {
 
 impl TranslationContext for LocalContext<'_> {
     fn classify_path(&self, path: &str, is_written: bool) -> LocalPathKind {
-        match self.decided.get(path) {
+        match self.stated.get(path) {
             Some(PathStorage::Volume) if Path::new(path).is_file() => {
                 LocalPathKind::DataFile { reason: "listed in x-swarm.storage" }
             }
@@ -79,7 +79,7 @@ impl TranslationContext for LocalContext<'_> {
     }
 
     fn tracked_files(&self, path: &str) -> Option<LocalPathKind> {
-        if self.decided.contains_key(path) {
+        if self.stated.contains_key(path) {
             return None;
         }
         let classified = classify_git_directory(path);
@@ -90,7 +90,7 @@ impl TranslationContext for LocalContext<'_> {
     }
 
     fn classify_encoded_text(&self, path: &str) -> Option<LocalPathKind> {
-        classify_encoded_text(path).filter(|_| !self.decided.contains_key(path))
+        classify_encoded_text(path).filter(|_| !self.stated.contains_key(path))
     }
 
     fn can_sync(&self, path: &str) -> bool {

@@ -66,8 +66,12 @@ async fn list_node(client: &Client, id: &str, hostname: &str, with_sizes: bool) 
     listed.map_err(|failure| failure.with_subject(&format!("cannot read the trash of {hostname}")))
 }
 
-/// Returns the selected entries, newest first.
-pub async fn find(client: &Client, selection: &TrashSelection, with_sizes: bool) -> Result<Vec<Trashed>> {
+/// Returns the selected entries, newest first, and whether all nodes were asked.
+pub async fn find(
+    client: &Client,
+    selection: &TrashSelection,
+    with_sizes: bool,
+) -> Result<(Vec<Trashed>, bool)> {
     older_managers::require_format(client, TrashTerms::FORMAT, "the trash").await?;
     let TrashSelection { volumes, stack, id, node } = selection;
     let nodes = match node {
@@ -89,11 +93,11 @@ pub async fn find(client: &Client, selection: &TrashSelection, with_sizes: bool)
             && id.as_ref().is_none_or(|id| *id == it.terms.id)
     });
     found.sort_by_key(|it| std::cmp::Reverse(it.terms.at));
-    Ok(found)
+    Ok((found, nodes.iter().all(|node| node.state() == v1::NodeState::Ready)))
 }
 
 pub async fn run(client: &Client, args: &TrashArgs) -> Result<()> {
-    let found = find(client, &args.selection, true).await?;
+    let (found, _) = find(client, &args.selection, true).await?;
     let headers = ["ID", "VOLUME", "STACK", "NODE", "SIZE", "CAUSE", "REMOVED", "EXPIRES IN"];
     print(&found.iter().map(row).collect::<Vec<_>>(), &args.format.format, &headers)?;
     if args.purge && !found.is_empty() {
@@ -177,7 +181,7 @@ impl Removal {
     }
 
     /// Returns the volumes that are left.
-    async fn await_nodes(&self, client: &Client) -> Result<Vec<v1::Volume>> {
+    pub async fn await_nodes(&self, client: &Client) -> Result<Vec<v1::Volume>> {
         let deadline = Instant::now() + REMOVAL_TIMEOUT;
         loop {
             let remaining = super::list_registered(client).await?;

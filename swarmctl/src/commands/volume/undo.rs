@@ -15,6 +15,9 @@ use crate::failure::{Failure, Result};
 use crate::output::time_ago;
 
 pub async fn run(client: &Client, args: &UndoArgs) -> Result<()> {
+    // A removal through the Docker API returns before the nodes have moved the data to their trash.
+    let removed = super::list_registered(client).await?.into_iter().filter(|it| it.removed).collect();
+    trash::Removal { volumes: removed, purge: false, quiet: true, detach: false }.await_nodes(client).await?;
     let volumes = super::list_all(client).await?;
     let entries = plan(client, args, &volumes).await?;
     let names: Vec<String> = entries.iter().map(|it| it.entry.volume.clone()).collect();
@@ -56,7 +59,7 @@ pub async fn run(client: &Client, args: &UndoArgs) -> Result<()> {
 /// Returns the entries to recover, each with the name and settings of the volume that is to get its data.
 async fn plan(client: &Client, args: &UndoArgs, volumes: &[v1::Volume]) -> Result<Vec<Trashed>> {
     let selection = &args.selection;
-    let mut found = trash::find(client, selection, false).await?;
+    let (mut found, is_complete) = trash::find(client, selection, false).await?;
     // An old copy never replaces the current data.
     if args.new_name.is_none() || found.iter().any(|it| !it.metadata.is_old_copy) {
         found.retain(|it| !it.metadata.is_old_copy);
@@ -69,10 +72,14 @@ async fn plan(client: &Client, args: &UndoArgs, volumes: &[v1::Volume]) -> Resul
         return Err(Failure::failed(format!("the trash has no {subject} that you can recover"))
             .hint("see swarmctl volume trash; an old copy needs --as NEW"));
     }
-    for name in found.iter().map(|it| &it.entry.volume).filter(|it| !is_chosen(it)).collect::<BTreeSet<_>>() {
-        eprintln!(
-            "note: volume {name} stays as it is; to recover its earlier data too: swarmctl volume undo {name}"
-        );
+    if !is_complete && selection.volumes.is_empty() && chosen.iter().any(|it| !it.terms.stack.is_empty()) {
+        let names: Vec<&str> = chosen.iter().map(|it| it.entry.volume.as_str()).collect();
+        return Err(Failure::failed("a node that is not ready may have more of the stack's data")
+            .hint(format!("wait for it, or add the volumes to recover now: {}", names.join(" "))));
+    }
+    let others = found.iter().filter(|it| chosen.iter().all(|own| own.entry.key != it.entry.key));
+    for name in others.map(|it| &it.entry.volume).collect::<BTreeSet<_>>() {
+        eprintln!("note: the trash also has older data of volume {name}; see swarmctl volume trash {name}");
     }
     if let Some(name) = &args.new_name {
         let ([only], false) = (&mut chosen[..], volumes.iter().any(|it| it.name == *name)) else {
@@ -105,7 +112,7 @@ fn choose(found: &[Trashed], selection: &TrashSelection, volumes: &[v1::Volume])
     found.iter().filter(is_chosen).cloned().collect()
 }
 
-/// Rejects an entry before any service is stopped.
+/// Rejects an entry before any service is stopped. Its node keeps it meanwhile.
 async fn check(
     client: &Client,
     trashed: &Trashed,
@@ -113,7 +120,11 @@ async fn check(
     together: &[String],
 ) -> Result<()> {
     let Trashed { entry, hostname, .. } = trashed;
+    let request = v1::ImportVolume { dry_run: true, ..import_request(trashed, together) };
+    copy::request(client, What::ImportVolume(request)).await?;
     let Some(volume) = volumes.iter().find(|it| it.name == entry.volume) else { return Ok(()) };
+    let other_path =
+        volume.directory.as_ref().filter(|it| !["", &it.path].contains(&entry.host_path.as_str()));
     let has_host_path = |it: &v1::Volume| {
         it.directory.is_some()
             && (it.name == volume.name || it.services.iter().any(|it| volume.services.contains(it)))
@@ -126,9 +137,10 @@ async fn check(
         "is no longer a per-node volume".to_owned()
     } else if must_move(volume, trashed) && (volume.unregistered || volumes.iter().any(has_host_path)) {
         format!("cannot move to {hostname}, which has its earlier data")
+    } else if let Some(other) = other_path {
+        format!("is now {}, but the data came from {}", other.path, entry.host_path)
     } else {
-        let request = v1::ImportVolume { dry_run: true, ..import_request(trashed, together) };
-        return copy::request(client, What::ImportVolume(request)).await.map(drop);
+        return Ok(());
     };
     Err(Failure::failed(format!("volume {} {obstacle}", volume.name)).hint(format!(
         "recover the data into another volume: swarmctl volume undo --id {} --node {hostname} --as NEW {}",
@@ -173,6 +185,14 @@ async fn recover(client: &Client, trashed: &Trashed, together: &[String]) -> Res
         volume.backups.map_or_else(|| metadata.backups.clone(), |it| Some(it).filter(|it| it.made_at == 0));
     if trashed.entry.cause() == v1::TrashCause::Removal {
         stack_restore::resume_schedule(client, name, schedule).await;
+        let update = v1::UpdateVolumeRequest { name: name.clone(), warm_copies: metadata.warm_copies };
+        if volume.warm_copies < update.warm_copies
+            && let Err(status) = client.volumes().update(update).await
+        {
+            eprintln!("warning: cannot restore the warm copies of volume {name}: {}", status.message());
+        }
+    } else if trashed.entry.cause() == v1::TrashCause::Upload {
+        eprintln!("warning: volume {name} now differs from the project's files, and up does not notice that");
     }
     Ok(())
 }

@@ -49,7 +49,7 @@ const DEPLOYMENTS: &[(&str, &str, Result<&str, &str>)] = &[
     ("./data-db:/db", "host/data:/all", Err("shop.data-db")),
     ("./data:/all", "./data-db:/db", Err("shop.data")),
     ("host/data-db:/db", "host/data:/all", Ok("shop.data:/all")),
-    ("./data-db:/db", "./data:/all ./data-db:/all/db", Ok("shop.data:/all shop.data-db:/all/db")),
+    ("./data-db:/db", "./data:/all ./data-db:/all/db", Ok("shop.data-db:/all/db shop.data:/all")),
     ("./data:/all", "./database:/db", Ok("shop.database:/db")),
     // An older client or another image omits an anonymous volume.
     ("image:/data", "", Ok("db_data:/data")),
@@ -290,4 +290,15 @@ fn older_client_cannot_redeploy_a_service_with_newer_options() {
             Err(error) => assert!(sent < stored && error.to_string().contains("upgrade swarmctl"), "{error}"),
         }
     }
+}
+
+#[test]
+fn a_reader_keeps_the_data_of_a_removed_writer() {
+    let mut world = TestWorld::with_agents(61, 1, 1);
+    let mut stack = project(&world, "./data:/data");
+    stack.services[0].task.container.mounts[0].read_only = true;
+    stack.services.extend(project(&world, "name=writer ./data:/data").services);
+    deploy_and_wait(&mut world, &stack);
+    let error = world.command(deploy_request(&project(&world, "upload:/data"))).unwrap_err();
+    assert!(error.to_string().contains("--unmount-volume shop.data"), "{error}");
 }

@@ -1,7 +1,7 @@
 //! Runs random commands that remove or replace the data of two stacks, with marker files in and around that data.
 //!
 //! No file outside the named target may change. Every file that a step removed must come back with the printed undo
-//! command, unless the step said that it was purged.
+//! command, unless the step reported that it was purged.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -143,10 +143,14 @@ impl UndoRun<'_> {
         let is_redeployed = self.random.random();
         if is_redeployed {
             self.run(stack, "up").assert_code(0);
-            if stack.is_on_laptop && self.random.random() {
-                let node = self.random.random_range(1..=2);
+            if stack.is_on_laptop {
+                let node =
+                    1 + u16::from(owners[&format!("{}_db", stack.name)].starts_with(self.cluster.data(1)));
                 self.run(stack, &format!("volume move STACK_db node-{node}")).assert_code(0);
             }
+        }
+        if is_redeployed && self.arrangement == Arrangement::OwnDisk {
+            self.run(stack, "exec STACK_db sh -c 'rm -rf /data/.swarm-trash-*/*'").assert_code(0);
         }
         let replaced = self.files(owners);
         let line = if self.random.random() { printed_undo(output) } else { "volume undo --stack STACK" };

@@ -55,7 +55,7 @@ const SETUP: &[&str] = &[
     "volume create archived",
     "volume create moving",
     "volume import --node node-1 moving files.tar",
-    // These services run.
+    "volume import --force moving files.tar", // These services run.
     "service create -d --name db --constraint node.hostname==node-2 --on-node-loss warm \
      --mount source=data,target=/data --health-cmd true --health-interval 1s --health-timeout 1m busybox:1",
     "service create -d --name web --constraint node.hostname==node-1 --label a=b --network front \

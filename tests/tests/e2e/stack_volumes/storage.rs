@@ -7,7 +7,7 @@ use swarm_tests::e2e::{Options, Output};
 use super::{FAST_DEPLOY_KEYS, Project};
 
 fn compose(app: &Project, mounts: &str, storage: &str) {
-    let service = format!("image: 'busybox:1', volumes: [{mounts}], {FAST_DEPLOY_KEYS}");
+    let service = format!("image: 'busybox:1', restart: always, volumes: [{mounts}], {FAST_DEPLOY_KEYS}");
     app.write(
         "compose.yaml",
         &format!("services: {{db: {{{service}}}}}\nx-swarm: {{storage: {{{storage}}}}}\n"),
@@ -29,7 +29,7 @@ fn storage_follows_stated_facts_and_missing_data_is_reported() {
     for (flag, stated, ci, expected) in [
         ("", "", "", "./data: direct"),
         ("", "", "false", "./data: direct"),
-        ("", "", "true", "./data: volume"),
+        ("", "", "true", "cannot run git"),
         ("--project-files auto", "", "true", "./data: direct"),
         ("", "./data: direct", "true", "./data: direct"),
         ("", "data/: volume", "", "./data: volume"),
@@ -39,11 +39,17 @@ fn storage_follows_stated_facts_and_missing_data_is_reported() {
         ("--project-files upload", "./data: direct", "", "requires an admin on a node"),
         ("", "./date: volume", "", "is not a relative path that a service mounts"),
         ("", "./data: disk", "", "must be direct, volume or upload"),
+        ("", "./data: volume, data: direct", "", "has another storage"),
     ] {
         compose(&app, "./data:/data", stated);
         let plan = run_with(&app, &format!("stack plan {flag}"), &[("CI", ci), ("PATH", "/none")]);
         assert!(format!("{plan:?}").contains(expected), "{flag} {stated} {ci}: {plan:?}");
     }
+    compose(&app, "./data:/data, ./data/db:/db", "./data: volume, ./data/db: direct");
+    assert!(run_with(&app, "stack plan", &[]).stdout.contains("stored separately"));
+    app.write("data/.gitkeep", "");
+    compose(&app, "./data:/data, ./data/table:/table", "");
+    run_with(&app, "stack plan", &[("CI", "true")]).assert_exit(2, "./data/table is lost with this checkout");
     compose(&app, "./data:/data", "");
     run_with(&app, "up -p job", &[("CI", "true")]).assert_exit(0, "CI is set");
     run_with(&app, "up", &[]).assert_code(0);
@@ -59,10 +65,16 @@ fn storage_follows_stated_facts_and_missing_data_is_reported() {
     let [data, moved] = ["app/data", "moved"].map(|it| app.0.directory().join(it));
     fs::rename(&data, &moved).unwrap();
     fs::create_dir(&data).unwrap();
-    app.0.ctl(&["volume", "backup", "app.data", "--to", &app.0.path("")]).assert_error("was replaced");
+    let backup = || app.0.ctl(&["volume", "backup", "app.data", "--to", &app.0.path("")]);
+    backup().assert_error("was replaced");
+    let pid = app.0.pid(&app.0.running("app_db")[0].id);
+    app.0.run_on(1, &format!("kill -9 {pid}"));
+    app.0.wait_output(1, "exec app_db test ! -e /data/table", |it| it.code == 0);
+    backup().assert_error("was replaced");
     app.0.wait_output(1, "status", |it| it.code != 0 && it.stdout.contains("data is missing"));
-    fs::rename(&moved, &data).unwrap();
-    app.0.wait_output(1, "status", |it| it.code == 0);
+    app.0.ctl_ok("restart app_db");
+    backup().assert_code(0);
+    app.0.wait_output(1, "status", |it| !it.stdout.contains("data is missing"));
     app.0.finish();
 }
 
@@ -86,6 +98,35 @@ fn a_read_only_directory_of_any_size_is_delivered_unless_its_volume_has_other_da
     fs::write(app.0.data(1).join("volumes/app.site/photo"), "only here").unwrap();
     app.write("site/index", "3");
     app.run(0, "up").assert_exit(0, "photo was written to the volume");
+    let site = app.0.directory().join("app/site");
+    fs::remove_dir_all(&site).and_then(|()| fs::create_dir(&site)).unwrap();
+    app.run(0, "up");
     assert_eq!(app.shell("db", "cat /site/photo"), "only here");
+    app.0.finish();
+}
+
+#[test]
+fn an_undo_after_a_new_start_elsewhere_restores_the_data_and_its_settings() {
+    let mut app = Project::start(Options { nodes: 2, ..Options::default() });
+    let (one, two) = ("image: 'busybox:1', volumes: ['named:/data']", "image: 'busybox:1', volumes: [/data]");
+    app.compose(&[("db", one), ("other", two)]);
+    app.run(0, "up").assert_exit(0, "max_replicas_per_node: 1");
+    app.shell("db", "echo rows > /data/table");
+    for line in [
+        "volume move app_named node-1",
+        "volume update --warm-copy 1 app_named",
+        "down -v",
+        "up",
+        "volume move app_named node-2",
+        "volume undo app_named",
+    ] {
+        app.run(0, line);
+    }
+    assert_eq!(app.shell("db", "cat /data/table"), "rows\n");
+    app.0.wait_stdout("volume ls --format '{{.WarmCopies}}'", |it| it.contains("node-2"));
+    app.0.shut_down_host(2);
+    app.0.wait_stdout("node ls --filter name=node-2", |it| !it.contains("Ready"));
+    app.run(1, "volume undo --stack app").assert_error("may have more of the stack's data");
+    app.0.restart(2);
     app.0.finish();
 }

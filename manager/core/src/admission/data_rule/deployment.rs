@@ -132,11 +132,19 @@ impl<'a> MountComparison<'a> {
         }
         match volume.labels.get(Stack::ANONYMOUS_LABEL) {
             Some(owner) if self.is_omitted(spec, old, volume) => self.check_omitted(spec, owner, volume),
-            None if !old.read_only => {
+            None if self.was_written(volume) => {
                 self.replacement_cause(spec, old, volume).map_or(MountVerdict::Accept, MountVerdict::Reject)
             }
             Some(_) | None => MountVerdict::Accept,
         }
+    }
+
+    /// The readers of such a volume depend on its data too, even if the deployment removes the writer.
+    fn was_written(&self, volume: &Volume) -> bool {
+        self.previous_mounts
+            .values()
+            .flatten()
+            .any(|it| !it.read_only && volume_name(it) == Some(&volume.name))
     }
 
     /// Whether an anonymous volume is missing from `spec` although the user has neither replaced nor removed it.

@@ -98,7 +98,7 @@ pub fn check_path_change(
             .cause("the stack was last deployed from another directory; nothing was changed")
             .hint(format!(
                 "run swarmctl stop, move the data here or make {} a symbolic link to it, then run swarmctl up; to use \
-                 {source} as it is: swarmctl up --project-files direct",
+                 {source} as it is: swarmctl up --project-files direct. Add :ro if no service writes to it",
                 path.display_path
             )));
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use swarm_compose::cluster::{ProjectPath, Stack};
+use swarm_compose::cluster::{Note, NoteSubject, ProjectPath, Stack};
 use swarm_compose::{Node, Project, RunSource};
 use swarm_model::{PathRecord, PathStorage};
 use swarm_proto::v1;
@@ -44,6 +44,27 @@ pub fn writable_directories(project: &Project, draft: &Stack) -> Vec<String> {
     directories.filter(|it| !is_of_run(it) && !draft.stated_storage.contains_key(*it)).cloned().collect()
 }
 
+/// Explains the storage of a CI job's new writable paths. `--quiet` does not hide this.
+pub fn print_ci_notes(stack: &Stack, volumes: &Volumes, temporary: &[String]) {
+    let is_new =
+        |it: &ProjectPath| it.is_written && it.volume.as_ref().is_some_and(|it| !volumes.contains_key(it));
+    for (source, ProjectPath { display_path: path, .. }) in
+        stack.project_paths.iter().filter(|it| is_new(it.1))
+    {
+        if temporary.contains(source) {
+            eprintln!(
+                "note: CI is set, so {path} is stored in a volume and not in this checkout; for a permanent \
+                 checkout, set SWARMCTL_PROJECT_FILES=auto before the first deployment"
+            );
+        } else if Path::new(source).is_file() && stack.project.paths[path].storage == PathStorage::Direct {
+            eprintln!(
+                "warning: whatever services write to {path} is lost with this checkout; to keep it, add \
+                 `x-swarm: {{storage: {{{path}: volume}}}}`"
+            );
+        }
+    }
+}
+
 pub fn compose_files(node: &Node) -> BTreeSet<String> {
     let children = node.list().iter().chain(node.map().into_iter().flat_map(|it| it.values()));
     let own = std::path::absolute(&*node.position.file).ok().map(|path| path.display().to_string());
@@ -74,7 +95,31 @@ pub fn record_paths(stack: &mut Stack, volumes: &Volumes) -> Result<()> {
         let real_path = real_path.map(|it| it.components().as_path().display().to_string());
         stack.project.paths.insert(path.display_path.clone(), PathRecord { storage, real_path });
     }
+    let notes: Vec<Note> =
+        stack.project_paths.keys().filter_map(|source| split_note(stack, source)).collect();
+    stack.notes.extend(notes);
     Ok(())
+}
+
+/// Returns a note if the stated storage separates a writable path from a mounted parent.
+fn split_note(stack: &Stack, source: &str) -> Option<Note> {
+    let path = stack
+        .project_paths
+        .get(source)
+        .filter(|it| it.is_written && stack.stated_storage.contains_key(source))?;
+    let storage = |it: &ProjectPath| stack.project.paths[&it.display_path].storage;
+    let is_apart = |it: &ProjectPath| ![storage(path), PathStorage::Upload].contains(&storage(it));
+    let (_, parent) = stack
+        .project_paths
+        .iter()
+        .find(|(outer, it)| Path::new(source).starts_with(outer) && is_apart(it))?;
+    let text = format!("stored separately, so a mount of {} does not show its data", parent.display_path);
+    Some(Note {
+        position: path.position.clone(),
+        key: path.display_path.clone(),
+        text,
+        subject: NoteSubject::DataLoss,
+    })
 }
 
 fn conflict(
@@ -89,15 +134,23 @@ fn conflict(
         stated.name()
     ));
     let notes = stack.notes.iter().filter(|note| note.key == path.display_path);
-    match existing {
-        Some(v1::Volume { name, directory: Some(directory), .. }) => failure
-            .cause(format!("services already mount {} directly", directory.path))
-            .hint(format!("on that node, run this, which keeps the files: swarmctl down && swarmctl volume rm {name} && swarmctl up")),
-        Some(v1::Volume { name, .. }) if stated == PathStorage::Direct => failure
-            .cause(format!("its data is already in the volume {name}"))
-            .hint(format!("on that volume's node, run: swarmctl stop && swarmctl volume convert {name} && swarmctl up")),
-        _ => failure
-            .cause(format!("it would be {}", notes.map(|note| &*note.text).collect::<Vec<_>>().join("; ")))
-            .hint("direct requires an admin on a node, and upload an existing path of up to 200 files and 2 MiB"),
-    }
+    let (cause, hint) = match (stated, existing.map(|it| (&it.name, &it.directory))) {
+        (PathStorage::Volume, Some((name, Some(directory)))) => (
+            format!("services already mount {} directly", directory.path),
+            format!("to copy it, run on its node: swarmctl down && swarmctl volume rm {name} && swarmctl up"),
+        ),
+        (PathStorage::Direct, Some((name, None))) => (
+            format!("its data is already in the volume {name}"),
+            format!("run on that node: swarmctl stop && swarmctl volume convert {name} && swarmctl up"),
+        ),
+        (PathStorage::Upload, _) => (
+            "the path holds data of a service, is missing, or exceeds 200 files or 2 MiB".to_owned(),
+            "state volume instead, or add :ro if no service writes to it".to_owned(),
+        ),
+        (PathStorage::Direct | PathStorage::Volume, _) => (
+            notes.map(|note| &*note.text).collect::<Vec<_>>().join("; "),
+            "direct requires an admin on a node that the services can stay on".to_owned(),
+        ),
+    };
+    failure.cause(cause).hint(hint)
 }

@@ -106,7 +106,7 @@ impl SyncedPath<'_> {
                         record,
                     }));
                 }
-                Err(refusal) => reason = refusal.to_one_line(),
+                Err(rejection) => reason = rejection.to_one_line(),
             }
         }
         let local = match local {

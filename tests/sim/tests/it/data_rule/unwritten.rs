@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_manager_core::api::{AccessVolume, VolumeAccessKind};
-use swarm_model::{Availability, MountKind, ServiceSpec};
+use swarm_model::{Availability, Constraint, MountKind, ServiceSpec};
 use swarm_sim::script::TestWorld;
 use swarm_sim::script::specs::with_volumes;
 
@@ -42,7 +42,11 @@ fn only_storage_that_may_have_data_pins_a_service() {
             if is_drained {
                 world.set_availability(node, Availability::Drain);
             } else {
-                repaired.task.placement.constraints.push(format!("node.id!={node}").parse().unwrap());
+                repaired
+                    .task
+                    .placement
+                    .constraints
+                    .push(Constraint::parse(&format!("node.id!={node}")).unwrap());
             }
             world.update(Arc::new(repaired));
             world.run_for(Duration::from_secs(60));

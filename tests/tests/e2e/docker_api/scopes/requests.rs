@@ -390,6 +390,7 @@ fn stream_requests(own: &Objects, target: &Objects) -> Vec<(&'static str, Expect
                 ..Default::default()
             }),
         ),
+        ("Copy", Filtered, What::ListTrash(v1::ListTrash { node: node(), ..Default::default() })),
         ("Copy", RejectedUnchecked, What::ListBackups(backups)),
         ("Copy", RejectedUnchecked, What::RestoreVolume(restore)),
         ("Stats", Rejected, What::Stats(Default::default())),
