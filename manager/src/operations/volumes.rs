@@ -71,10 +71,8 @@ impl Operations {
             let text = "access to volume data requires the deployer or admin role";
             return Err(ApiError::Denied(text.to_owned()).into());
         }
-        // A dry run may examine the volume's files, so it needs the scope of the import.
-        let exists = async || self.query(&Principal::Manager, GetAnyVolume(volume.clone())).await.is_ok();
-        let is_dry_import = access.is_none() && backups.is_none() && replacement.is_some() && exists().await;
-        if let Some(access) = access.or(is_dry_import.then_some(VolumeAccessKind::Import)) {
+        // Even the dry run of a file-by-file import examines the volume's files.
+        if let Some(access) = access.or(allows_readers.then_some(VolumeAccessKind::Import)) {
             // The node is chosen below, and does not matter to the scope.
             let node = NodeId::from_u128(0);
             self.check_scope(&by, || {

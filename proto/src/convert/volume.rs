@@ -1,4 +1,4 @@
-//! Converts the host paths that back volumes, the instructions for the trash, and the locations and schedules of volume backups.
+//! Converts the host paths that back volumes, the instructions for the trash, and backup locations and schedules.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Runs each operation on each kind of location, with a crash at each rename. The tests mount file systems, so they need root.
+//! Runs each operation on each kind of location, with a crash at each rename. Needs root for its mounts.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::symlink;
@@ -233,7 +233,7 @@ fn the_trash_gives_way_to_time_and_space_oldest_first() {
     assert_eq!(node.keys(), keys[1..]);
     node.sweep(DAY);
     assert!(node.keys().is_empty());
-    fill(&node.data.join("large"), 60);
+    fill(&node.data.join("large"), 55);
     assert_eq!(node.run(TrashCause::Import).unwrap(), OldData::Deleted);
     fs::write(node.data.join("large"), vec![1; DISK_BYTES]).expect_err("the disk is full");
     assert_eq!(node.run(TrashCause::Removal).unwrap(), OldData::Deleted);

@@ -113,8 +113,12 @@ fn check_readable(context: &LocalContext<'_>, depends: impl Fn(&str) -> bool) ->
         return Ok(());
     };
     let path = super::seed_volumes::display_path(&path);
-    Err(Failure::failed(format!("cannot tell whether git tracks {path}, which decides where it is stored")).cause(error)
-.hint(format!("install git or repair the repository, or state volume or upload in the Compose file, e.g. `x-swarm: {{storage: {{{path}: volume}}}}`")))
+    Err(Failure::failed(format!("cannot tell whether git tracks {path}, which decides where it is stored"))
+        .cause(error)
+        .hint(format!(
+            "install git or repair the repository, or state volume or upload in the Compose file, \
+             e.g. `x-swarm: {{storage: {{{path}: volume}}}}`"
+        )))
 }
 
 #[derive(Default)]

@@ -69,7 +69,7 @@ fn storage_follows_stated_facts_and_missing_data_is_reported() {
     backup().assert_error("was replaced");
     let pid = app.0.pid(&app.0.running("app_db")[0].id);
     app.0.run_on(1, &format!("kill -9 {pid}"));
-    app.0.wait_output(1, "exec app_db test ! -e /data/table", |it| it.code == 0);
+    app.0.wait_output(1, "exec app_db ls /data", |it| it.code == 0 && it.stdout.is_empty());
     backup().assert_error("was replaced");
     app.0.wait_output(1, "status", |it| it.code != 0 && it.stdout.contains("data is missing"));
     app.0.ctl_ok("restart app_db");

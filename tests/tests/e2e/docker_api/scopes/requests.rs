@@ -432,8 +432,9 @@ fn task_streams(method: &str, own: &Objects, target: &Objects) -> Vec<Case> {
         for task in [target.name("ledger"), target.task_id.clone()] {
             let begin = message(task, what.clone());
             cases.push(match method {
-                // The call only invites a node. The image is checked by the manager that has the stream.
-                "Call" if matches!(what, What::FetchLayers(_)) => {
+                // The call only invites a node. The image is checked by the manager that has the stream,
+                // and the node filters its trash.
+                "Call" if matches!(what, What::FetchLayers(_) | What::ListTrash(_)) => {
                     case!(Filtered, CallTaskRequest, begin: Some(begin), stream_id: "1".to_owned())
                 }
                 "Call" => {
