@@ -6,49 +6,60 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use serde::{Deserialize, Serialize};
-use swarm_model::{Assignment, Mount, MountKind, TaskId};
+use swarm_model::{Assignment, Mount, MountKind, ServiceId, TaskId};
 use swarm_runtime::DetachedMount;
 
 use super::VolumeStore;
 use super::disk_identity::creation_time;
 
-const MAX_RECORDED_TASKS: usize = 64;
+const MAX_RECORDED_STARTS: usize = 64;
+
+/// Identifies this run of the daemon. A slot's first start after a reboot is automatic, although it has a new task.
+static DAEMON: LazyLock<u64> = LazyLock::new(rand::random);
 
 #[derive(Serialize, Deserialize)]
 struct HostIdentity {
     path: PathBuf,
     created_nanos: u128,
-    /// The tasks that have started with this directory, newest first.
-    tasks: Vec<TaskId>,
+    /// The last start in each slot, newest first.
+    starts: Vec<Start>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Start {
+    slot: (ServiceId, u32),
+    task: TaskId,
+    daemon: u64,
 }
 
 impl VolumeStore {
     /// Call this after a container of the task has started. It ignores errors, so that a full disk stops no task.
     pub(crate) fn record_host_identities(&self, task: &Assignment) {
         for (name, source) in task.volume_sources.iter().filter(|(_, source)| !source.is_file) {
-            let (path, known) = (PathBuf::from(&source.path), self.host_identity(name));
-            let is_restart =
-                task.earlier_restarts > 0 || known.as_ref().is_some_and(|it| it.tasks.contains(&task.task));
-            if self.find_replaced(name, &path).is_some() {
-                if is_restart {
-                    continue;
-                }
-                self.accept_host_path(name);
-            }
+            let path = PathBuf::from(&source.path);
+            let Ok(Some(created_nanos)) = creation_time(&path) else { continue };
+            let start = Start { slot: (task.service, task.slot), task: task.task, daemon: *DAEMON };
+            let is_repeated = |last: &Start| {
+                last.slot == start.slot && (last.task == start.task || last.daemon != start.daemon)
+            };
             let writes = |it: &Mount| {
                 !it.read_only && matches!(&it.kind, MountKind::Volume { name: own, .. } if own == name)
             };
-            if task.spec.container.mounts.iter().any(writes)
-                && let Ok(Some(created_nanos)) = creation_time(&path)
-            {
-                let earlier = known.into_iter().flat_map(|it| it.tasks).filter(|it| *it != task.task);
-                let tasks = [task.task].into_iter().chain(earlier).take(MAX_RECORDED_TASKS).collect();
-                let record =
-                    serde_json::to_vec(&HostIdentity { path, created_nanos, tasks }).unwrap_or_default();
-                let _ = fs::write(self.host_record_path(name), record);
-            }
+            let mut record = match self.host_identity(name).filter(|it| it.path == path) {
+                Some(known) if task.earlier_restarts > 0 || known.starts.iter().any(is_repeated) => known,
+                Some(known) => HostIdentity { created_nanos, ..known },
+                None if task.spec.container.mounts.iter().any(writes) => {
+                    HostIdentity { path, created_nanos, starts: Vec::new() }
+                }
+                None => continue,
+            };
+            record.starts.retain(|it| it.slot != start.slot);
+            record.starts.insert(0, start);
+            record.starts.truncate(MAX_RECORDED_STARTS);
+            let _ = fs::write(self.host_record_path(name), serde_json::to_vec(&record).unwrap_or_default());
         }
     }
 

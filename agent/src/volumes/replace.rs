@@ -155,11 +155,20 @@ impl VolumeStore {
     ) -> io::Result<()> {
         let (slot, record) = (claim.create_slot()?, &claim.entry.record);
         let unpack = |mut input: &mut dyn Read| {
-            let new = slot.create_child(NEW)?;
+            let is_in_store = record.target.container() == self.directory().canonicalize()?;
+            let new = if is_in_store {
+                fs::create_dir(claim.import_path())?;
+                Directory::open(&claim.import_path().canonicalize()?)?
+            } else {
+                slot.create_child(NEW)?
+            };
             archive::unpack(&mut input, &new.join("."))?;
             // Consume the zero padding that may follow the archive's end marker.
             io::copy(input, &mut io::sink())?;
             record.target.check_content(&new)?;
+            if is_in_store {
+                rename(&claim.import_path(), &slot.join(NEW))?;
+            }
             new.sync_file_system()
         };
         match (content, recovered.filter(|_| record.recovers.is_none())) {

@@ -294,6 +294,13 @@ impl Claim<'_> {
         Directory::open(path)
     }
 
+    /// An import into a directory of the store is unpacked here, under the volume's name, and then moves to the slot.
+    pub(super) fn import_path(&self) -> PathBuf {
+        self.trash
+            .directory
+            .with_file_name(format!(".import-{}.{}", self.entry.record.volume, self.entry.key))
+    }
+
     pub(super) fn advance(&mut self, phase: Phase) -> io::Result<()> {
         self.trash.set_phase(&self.entry, phase)?;
         self.entry.phase = phase;
@@ -306,6 +313,7 @@ impl Claim<'_> {
         if !self.trash.record_path(&self.entry.key, Phase::Deleting).exists() {
             self.advance(Phase::Deleting)?;
         }
+        remove_tree(self.import_path())?;
         if let Some(slot) = self.trash.slot_path(&self.entry) {
             let (parent, name) = Directory::open_parent(&slot)?;
             remove_tree(parent.join(name))?;

@@ -43,18 +43,18 @@ fn check_move_during_import(cluster: &Cluster, archive: &Path) {
     let mut import = import.stdin(Stdio::piped()).spawn().unwrap();
     let mut input = import.stdin.take().unwrap();
     input.write_all(first).unwrap();
-    let wait_for = |node, directory: &str, name: &str| {
+    let wait_for = |node, name: &str| {
         eventually("it begins", || {
             let names =
-                fs::read_dir(cluster.data(node).join(directory)).map_err(|error| error.to_string())?;
+                fs::read_dir(cluster.data(node).join("volumes")).map_err(|error| error.to_string())?;
             let names: Vec<_> =
                 names.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
-            if names.iter().any(|it| it.contains(name)) { Ok(()) } else { Err(format!("{names:?}")) }
+            if names.iter().any(|it| it.starts_with(name)) { Ok(()) } else { Err(format!("{names:?}")) }
         });
     };
-    wait_for(2, "volumes/.trash", ".staging");
+    wait_for(2, ".import-late");
     cluster.ctl_ok("volume move late node-1 --detach --max-pause 1ms");
-    wait_for(1, "volumes", "late.incoming");
+    wait_for(1, "late.incoming");
     input.write_all(rest).unwrap();
     drop(input);
     assert!(import.wait_bounded().unwrap().success());

@@ -79,24 +79,24 @@ pub(super) async fn report_sizes(storage: Arc<Storage>) {
 }
 
 pub(super) async fn sweep_trash(storage: Arc<Storage>) {
-    let sweep = async |disks| {
-        let mut logged = Vec::new();
-        loop {
-            let volumes = storage.volumes.clone();
-            // A separate thread cannot delay the shutdown, even if a file system hangs.
-            let errors =
-                run_in_thread(move || volumes.sweep(disks, SystemTime::now())).await.unwrap_or_default();
-            for (volume, error) in errors.iter().filter(|it| !logged.contains(*it)) {
-                tracing::error!(volume, error, "cannot finish replacing or deleting the data of a volume");
+    // Separate threads cannot delay the shutdown, even if a file system hangs.
+    let sweep = |disks| {
+        let (volumes, stopping) = (storage.volumes.clone(), storage.node.stopping.clone());
+        run_in_thread(move || {
+            let mut logged = Vec::new();
+            while !stopping.is_cancelled() {
+                let errors = volumes.sweep(disks, SystemTime::now());
+                for (volume, error) in errors.iter().filter(|it| !logged.contains(*it)) {
+                    tracing::error!(volume, error, "cannot finish replacing or deleting a volume's data");
+                }
+                logged = errors;
+                std::thread::sleep(SWEEP_INTERVAL);
             }
-            logged = errors;
-            tokio::time::sleep(SWEEP_INTERVAL).await;
-        }
+        })
     };
-    tokio::select! {
-        () = sweep(Disks::Store) => {}
-        () = sweep(Disks::Others) => {}
-        () = storage.node.stopping.cancelled() => {}
+    let sweeps = futures_util::future::try_join(sweep(Disks::Store), sweep(Disks::Others));
+    if let Some(Err(error)) = storage.node.stopping.run_until_cancelled(sweeps).await {
+        tracing::error!(%error, "the trash is no longer emptied; restart swarmd");
     }
 }
 

@@ -180,6 +180,7 @@ fn run_until_crash(node: &Node, cause: TrashCause, renames: usize) -> bool {
         fs::read_dir(node.home.path().join("project")).unwrap().count(),
         1 + usize::from(node.source.is_some())
     );
+    assert!(files(&node.home.path().join("volumes")).keys().all(|it| it.starts_with("db")));
     has_finished
 }
 

@@ -210,6 +210,7 @@ impl HostPathPlanner<'_> {
                     let directory = volume_directory(node, source)?;
                     if existing
                         .map_or(Ok(false), |volume| self.check_existing_volume(path, volume, &directory))?
+                        || lost_data::needs_remount(client, source, path, existing).await?
                     {
                         plan.actions
                             .remounted_services

@@ -62,18 +62,33 @@ fn storage_follows_stated_facts_and_missing_data_is_reported() {
     compose(&app, "./data:/data", "./data: volume");
     run_with(&app, "up", &[]).assert_error("already mount");
 
+    check_replaced_directories(app);
+}
+
+fn check_replaced_directories(mut app: Project) {
+    compose(&app, "./data:/data, './dist:/dist:ro'", "");
+    for version in ["1", "2"] {
+        let _ = fs::remove_dir_all(app.0.directory().join("app/dist"));
+        app.write("dist/index", version);
+        run_with(&app, "up", &[]).assert_code(0);
+        assert_eq!(app.shell("db", "cat /dist/index"), version);
+    }
+    run_with(&app, "stack plan", &[]).assert_code(0);
     let [data, moved] = ["app/data", "moved"].map(|it| app.0.directory().join(it));
     fs::rename(&data, &moved).unwrap();
     fs::create_dir(&data).unwrap();
-    let backup = || app.0.ctl(&["volume", "backup", "app.data", "--to", &app.0.path("")]);
-    backup().assert_error("was replaced");
+    let backup = |app: &Project| app.0.ctl(&["volume", "backup", "app.data", "--to", &app.0.path("")]);
+    backup(&app).assert_error("was replaced");
     let pid = app.0.pid(&app.0.running("app_db")[0].id);
     app.0.run_on(1, &format!("kill -9 {pid}"));
     app.0.wait_output(1, "exec app_db ls /data", |it| it.code == 0 && it.stdout.is_empty());
-    backup().assert_error("was replaced");
+    app.0.shut_down_host(1);
+    app.0.restart(1);
+    app.0.wait_output(1, "exec app_db ls /data", |it| it.code == 0 && it.stdout.is_empty());
+    backup(&app).assert_error("was replaced");
     app.0.wait_output(1, "status", |it| it.code != 0 && it.stdout.contains("data is missing"));
     app.0.ctl_ok("restart app_db");
-    backup().assert_code(0);
+    backup(&app).assert_code(0);
     app.0.wait_output(1, "status", |it| !it.stdout.contains("data is missing"));
     app.0.finish();
 }

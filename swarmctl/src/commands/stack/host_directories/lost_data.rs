@@ -4,12 +4,14 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use swarm_compose::cluster::ProjectPath;
 use swarm_proto::v1;
 
 use super::super::directory_stats::{DirectoryStats, content_digest};
+use crate::client::Client;
+use crate::commands::stop_and_start::tasks_of;
 use crate::failure::{Failure, Result};
 
 /// A volume label: the mount point of the file system on which the volume's host path was created.
@@ -55,6 +57,36 @@ pub fn check_missing_directory(
     Err(Failure::failed(format!("cannot deploy: the data directory {source} is missing")).cause(cause).hint(
         format!("{fix}; to start with an empty directory: mkdir -p {quoted} && swarmctl up --force-recreate"),
     ))
+}
+
+/// Whether a read-only directory was created anew, e.g. by a build, after a running task had mounted it. A writable
+/// directory gets only a warning, because the task may still have its data.
+pub async fn needs_remount(
+    client: &Client,
+    source: &str,
+    path: &ProjectPath,
+    volume: Option<&v1::Volume>,
+) -> Result<bool> {
+    let time = |micros| SystemTime::UNIX_EPOCH + Duration::from_micros(micros);
+    let created = fs::metadata(source).ok().filter(fs::Metadata::is_dir).and_then(|it| it.created().ok());
+    let Some(volume) = volume.filter(|it| created > Some(time(it.directory_since))) else { return Ok(false) };
+    let is_older = |it: &v1::TaskStatus| it.state() == v1::TaskState::Running && Some(time(it.at)) < created;
+    for service in client.services().list(v1::ListServicesRequest {}).await?.into_inner().services {
+        let Some(name) = service.spec.as_ref().map(|it| &it.name).filter(|it| volume.services.contains(it))
+        else {
+            continue;
+        };
+        let tasks = tasks_of(client, &service).await?;
+        if tasks.iter().any(|it| it.node_id == volume.owner_id && it.status.as_ref().is_some_and(is_older)) {
+            if !path.is_written {
+                return Ok(true);
+            }
+            eprintln!(
+                "warning: {source} was replaced after {name} started; to use it: swarmctl restart {name}"
+            );
+        }
+    }
+    Ok(false)
 }
 
 /// Whether the path is missing, or is a directory that contains only placeholder files such as `.gitkeep`.

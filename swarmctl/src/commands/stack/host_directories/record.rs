@@ -44,10 +44,9 @@ pub fn writable_directories(project: &Project, draft: &Stack) -> Vec<String> {
     directories.filter(|it| !is_of_run(it) && !draft.stated_storage.contains_key(*it)).cloned().collect()
 }
 
-/// Explains the storage of a CI job's new writable paths. `--quiet` does not hide this.
+/// Explains the storage of a CI job's new paths. `--quiet` does not hide this.
 pub fn print_ci_notes(stack: &Stack, volumes: &Volumes, temporary: &[String]) {
-    let is_new =
-        |it: &ProjectPath| it.is_written && it.volume.as_ref().is_some_and(|it| !volumes.contains_key(it));
+    let is_new = |it: &ProjectPath| it.volume.as_ref().is_some_and(|it| !volumes.contains_key(it));
     for (source, ProjectPath { display_path: path, .. }) in
         stack.project_paths.iter().filter(|it| is_new(it.1))
     {
@@ -56,10 +55,10 @@ pub fn print_ci_notes(stack: &Stack, volumes: &Volumes, temporary: &[String]) {
                 "note: CI is set, so {path} is stored in a volume and not in this checkout; for a permanent \
                  checkout, set SWARMCTL_PROJECT_FILES=auto before the first deployment"
             );
-        } else if Path::new(source).is_file() && stack.project.paths[path].storage == PathStorage::Direct {
+        } else if stack.project.paths[path].storage == PathStorage::Direct {
             eprintln!(
-                "warning: whatever services write to {path} is lost with this checkout; to keep it, add \
-                 `x-swarm: {{storage: {{{path}: volume}}}}`"
+                "warning: {path} is lost with this checkout; if the checkout is temporary, deploy with \
+                 --project-files upload, and list written files in x-swarm.storage as volume"
             );
         }
     }
