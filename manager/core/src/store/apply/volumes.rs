@@ -157,6 +157,7 @@ impl Store {
         let volume = Arc::make_mut(volume.ok_or(ApplyError::NotFound("volume"))?);
         volume.removed = true;
         volume.version = stamp.index;
+        volume.pending_trash.retain(|node, _| volume.stale_copies.contains(node));
         let with_data = volume.nodes.difference(&volume.stale_copies);
         volume.pending_trash.extend(with_data.filter_map(|node| Some((*node, trash?.clone()))));
         volume.nodes.extend(std::mem::take(&mut volume.copies).into_keys());
