@@ -59,7 +59,7 @@ pub fn check_missing_directory(
     ))
 }
 
-/// Whether a read-only directory was created anew, e.g. by a build, after a running task had mounted it. A writable
+/// Whether a read-only directory was recreated, e.g. by a build, after a running task had mounted it. A writable
 /// directory gets only a warning, because the task may still have its data.
 pub async fn needs_remount(
     client: &Client,
