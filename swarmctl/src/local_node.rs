@@ -16,6 +16,7 @@ use crate::failure::{Failure, Result};
 
 const MAX_CONCURRENT_NODES: usize = 64;
 const NODE_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Returns the kernel's boot ID, or `None` on other systems than Linux, which cannot be nodes.
 pub fn boot_id() -> Option<String> {
@@ -41,10 +42,7 @@ pub async fn find<'a>(
     let request = &v1::ComparePaths { node: String::new(), boot_id, files };
     let compare = |node: &'a v1::Node| async move {
         let request = v1::ComparePaths { node: node.id.clone(), ..request.clone() };
-        if node.state() != v1::NodeState::Ready {
-            return (node, None);
-        }
-        (node, tokio::time::timeout(NODE_QUERY_TIMEOUT, has_same_files(client, request)).await.ok().flatten())
+        (node, tokio::time::timeout(NODE_QUERY_TIMEOUT, ask(client, node, request)).await.ok().flatten())
     };
     let mut answers = futures_util::stream::iter(nodes).map(compare).buffered(MAX_CONCURRENT_NODES);
     let mut result = Ok(None);
@@ -61,6 +59,20 @@ pub async fn find<'a>(
         }
     }
     result
+}
+
+/// Keeps asking a node that may be this machine, because its daemon may be reconnecting. The caller limits the time.
+async fn ask(client: &Client, node: &v1::Node, request: v1::ComparePaths) -> Option<bool> {
+    let may_be_local = node.engine.as_ref().is_some_and(may_be_this_machine);
+    if !may_be_local && node.state() != v1::NodeState::Ready {
+        return None;
+    }
+    loop {
+        match has_same_files(client, request.clone()).await {
+            None if may_be_local => tokio::time::sleep(RETRY_DELAY).await,
+            answer => return answer,
+        }
+    }
 }
 
 fn unanswered(host: &str) -> Failure {
