@@ -299,7 +299,8 @@ pub async fn resume_schedule(client: &Client, name: &str, backups: Option<v1::Ba
 /// Sorts the steps so that a directory is restored before the volumes inside it, and asks the nodes whether each host
 /// path may be replaced.
 async fn check_host_paths(client: &Client, mut steps: Vec<Step>, allow_partial: bool) -> Result<Vec<Step>> {
-    if !crate::older_managers::has_format(client, swarm_model::TrashTerms::FORMAT).await? {
+    if steps.is_empty() || !crate::older_managers::has_format(client, swarm_model::TrashTerms::FORMAT).await?
+    {
         return Ok(steps);
     }
     steps.sort_by(|one, other| other.host_path.cmp(&one.host_path));
@@ -325,6 +326,11 @@ async fn check_host_paths(client: &Client, mut steps: Vec<Step>, allow_partial: 
                     .hint("nothing was changed; to restore the other volumes, add --allow-partial"));
             }
         }
+    }
+    if accepted.is_empty() {
+        return Err(Failure::failed(
+            "none of the volumes with a backup can be restored; nothing was changed",
+        ));
     }
     accepted.sort_by(|one, other| one.host_path.cmp(&other.host_path));
     Ok(accepted)
