@@ -5,7 +5,9 @@ mod autolock;
 mod ca;
 mod cluster;
 mod cluster_backups;
+mod compose;
 mod context;
+mod cp;
 mod disk_usage;
 mod docker;
 mod doctor;
@@ -30,22 +32,19 @@ mod prune;
 mod recovery;
 mod registry;
 mod relocate;
-mod restart;
 mod route;
 mod run;
 mod service;
 mod short_names;
 mod stack;
 mod stack_restore;
-mod stop_and_start;
-mod stop_timeout;
 mod task;
 mod time_flag;
 mod token;
 mod top;
 mod ui;
 mod version;
-mod volume;
+pub mod volume;
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -60,7 +59,10 @@ use crate::cli::{
 };
 use crate::client::Client;
 use crate::context::{LOCAL_SOCKET, RemoteContext, SelectedCluster, Target, resolve_target};
+use crate::deploy::refresh;
 use crate::failure::{Failure, Result};
+use crate::image_build::dry_run;
+use crate::services::{self, control, stop_timeout};
 use crate::ssh::tunnel;
 
 /// Runs the command. An error holds the message for the operator and the exit code.
@@ -78,15 +80,15 @@ pub async fn run(cli: Cli) -> Result<ExitCode> {
     if let Command::Stack(command) = &cli.command
         && let StackCommand::Config(args) = &**command
     {
-        return stack::config(args).map(|()| ExitCode::SUCCESS);
+        return stack::config::config(args).map(|()| ExitCode::SUCCESS);
     }
     if let Command::Route(RouteGroup::FromTraefik(args)) = &cli.command {
-        return stack::print_routes(args).map(|()| ExitCode::SUCCESS);
+        return stack::config::print_routes(args).map(|()| ExitCode::SUCCESS);
     }
     if let Command::Image(ImageCommand::Build(args)) = &cli.command
         && args.dry_run
     {
-        return image::build::dry_run::run((**args).clone()).map(|()| ExitCode::SUCCESS);
+        return dry_run::run((**args).clone()).map(|()| ExitCode::SUCCESS);
     }
     let target = resolve_target(cli.host.clone(), cli.context.as_deref());
     if let Command::Version(args) = &cli.command {
@@ -132,7 +134,7 @@ pub async fn run(cli: Cli) -> Result<ExitCode> {
 }
 
 async fn dispatch(client: &Client, mut command: Command, place: &SelectedCluster) -> Result<ExitCode> {
-    stack::preview::qualify_names(client, &mut command).await?;
+    short_names::qualify_names(client, &mut command).await?;
     short_names::expand(client, &mut command).await;
     match command {
         Command::Cluster(command) => cluster::run(client, command).await?,
@@ -151,13 +153,13 @@ async fn dispatch(client: &Client, mut command: Command, place: &SelectedCluster
         Command::Config(command) => file::run(client, v1::FileKind::Config, command).await?,
         Command::Network(command) => network::run(client, command).await?,
         Command::Route(RouteGroup::Cluster(command)) => route::run(client, command).await?,
-        Command::Route(RouteGroup::FromTraefik(args)) => stack::print_routes(&args)?,
+        Command::Route(RouteGroup::FromTraefik(args)) => stack::config::print_routes(&args)?,
         Command::Volume(command) => volume::run(client, command).await?,
         Command::Events(args) => events::run(client, args).await?,
         Command::Exec(args) => return exec::exec(client, args).await,
         Command::Attach(args) => return exec::attach(client, args).await,
         Command::PortForward(args) => port_forward::run(client, args).await?,
-        Command::Cp(args) => return exec::copy::run(client, args).await,
+        Command::Cp(args) => return cp::run(client, args).await,
         Command::Stats(args) => exec::stats::stats(client, args).await?,
         Command::Top(TopArgs { task: Some(task), format, .. }) => {
             exec::stats::top(client, task, &format).await?
@@ -166,22 +168,21 @@ async fn dispatch(client: &Client, mut command: Command, place: &SelectedCluster
         Command::Ui(args) => ui::run(client, place, &args).await?,
         Command::Docker(args) => return docker::run(client, place, args).await,
         Command::Run(args) => return run::run(client, *args).await,
-        Command::Compose(args) => return stack::compose::run(client, *args).await,
+        Command::Compose(args) => return compose::run(client, *args).await,
         Command::Container(ContainerCommand::Ls(args)) => {
-            task::ps(client, task::list_all(client).await?, &args).await?
+            task::ps(client, services::list_all(client).await?, &args).await?
         }
         Command::Inspect(args) => inspect::run(client, args).await?,
         Command::Restart(RestartArgs { services, stop, wait }) => {
             stop_timeout::set(client, &services, stop).await?;
-            stack::refresh::restart(client, &ProjectArgs::default(), &services, &wait).await?;
+            refresh::restart(client, &ProjectArgs::default(), &services, &wait).await?;
         }
         Command::Stop(StopArgs { stop, target }) => {
             stop_timeout::stop(client, &target.services, stop, &target.wait).await?
         }
-        Command::Start(args) => stop_and_start::start(client, &args.services, &args.wait).await?,
+        Command::Start(args) => control::start(client, &args.services, &args.wait).await?,
         Command::Kill(KillArgs { signal, target }) => {
-            stack::refresh::kill(client, &ProjectArgs::default(), &target.services, &signal, &target.wait)
-                .await?;
+            refresh::kill(client, &ProjectArgs::default(), &target.services, &signal, &target.wait).await?;
         }
         Command::System(SystemCommand::Df(args)) => disk_usage::run(client, &args).await?,
         Command::System(SystemCommand::Prune(args)) => prune::system(client, &args).await?,

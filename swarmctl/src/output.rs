@@ -7,6 +7,7 @@ mod template;
 
 use std::collections::BTreeMap;
 use std::io::Write;
+use std::time::Duration;
 
 use serde_json::{Map, Value};
 use swarm_model::terminal_text::{escape_line, escape_where, is_terminal_control};
@@ -260,6 +261,12 @@ fn timestamp(micros: u64) -> Option<jiff::Timestamp> {
         .ok()
         .filter(|micros| *micros > 0)
         .and_then(|micros| jiff::Timestamp::from_microsecond(micros).ok())
+}
+
+/// Formats a duration compactly, e.g. `6h` or `1h30m`.
+pub fn format_duration(milliseconds: u64) -> String {
+    let span = jiff::SignedDuration::try_from(Duration::from_millis(milliseconds)).unwrap_or_default();
+    format!("{span:#}").replace(' ', "")
 }
 
 #[cfg(test)]

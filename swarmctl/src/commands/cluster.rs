@@ -8,7 +8,7 @@ use super::{alerts, autolock, encryption, proxy_settings, recovery, route};
 use crate::cli::{Availability, ClusterCommand, InitArgs, NodeLossArgs, Privileges, Role};
 use crate::client::Client;
 use crate::failure::{Failure, FailureCode, Result};
-use crate::output::{Format, Row, print, rfc3339};
+use crate::output::{Format, Row, format_duration, print, rfc3339};
 
 const LEAVE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -371,7 +371,7 @@ async fn cluster_fields(client: &Client, with_id: bool) -> Result<Fields> {
             "HealthPort",
             if cluster.health_port == 0 { "none".to_owned() } else { cluster.health_port.to_string() },
         ),
-        ("TrashRetention", super::volume::backup::format_duration(cluster.trash_retention_ms)),
+        ("TrashRetention", format_duration(cluster.trash_retention_ms)),
         ("AlertWebhook", webhook),
         ("AlertFormat", alert_format.name().to_owned()),
         ("RaftTerm", cluster.raft_term.to_string()),

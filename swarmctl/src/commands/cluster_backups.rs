@@ -4,12 +4,12 @@ use swarm_model::BackupSchedule;
 use swarm_proto::v1;
 
 use super::recovery;
-use super::volume::backup::{format_duration, parse_location, print_backups, schedule_problem};
+use super::volume::backup::{parse_location, print_backups, schedule_problem};
 use crate::cli::{BackupPlaceArgs, ClusterBackupArgs};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
 use crate::older_managers::require_format;
-use crate::output::format_size;
+use crate::output::{format_duration, format_size};
 
 pub async fn run(client: &Client, args: ClusterBackupArgs) -> Result<()> {
     match &args.file {

@@ -3,29 +3,27 @@
 //! `cp`, `stats` and `top` use the same kind of task stream.
 
 mod await_task;
-pub mod copy;
 pub mod stats;
 mod terminal;
 
 use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
 
-use swarm_proto::task_stream::{QUEUE_CAPACITY, Window};
+use swarm_proto::task_stream::Window;
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 use swarm_proto::v1::from_task::Message as TaskReply;
 use swarm_proto::v1::to_task::{Detach, InputEnd, Message as TaskRequest};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use crate::cli::{AttachArgs, ExecArgs};
 use crate::client::Client;
 use crate::detach_keys::DetachKeys;
-use crate::failure::{Failure, FailureCode, Result};
-pub use await_task::await_replica;
-use await_task::await_task;
+use crate::failure::{Failure, Result};
+use crate::task_stream::{TaskSender, disconnected_error, new_request_stream, send_to_task};
+pub use await_task::{await_replica, await_task};
 use terminal::{RawModeGuard, read_stdin, window_size};
 
 /// After this many signals, swarmctl stops waiting for a command that ignores them.
@@ -108,19 +106,6 @@ pub async fn attach_to(
     run_session(inbound, outbound, SessionOptions { forward_stdin, detach_keys }).await
 }
 
-pub type TaskSender = mpsc::Sender<v1::ToTask>;
-
-pub async fn new_request_stream(begin: v1::BeginTaskStream) -> (TaskSender, ReceiverStream<v1::ToTask>) {
-    let (outbound, queue) = mpsc::channel(QUEUE_CAPACITY);
-    send_to_task(&outbound, TaskRequest::Begin(begin)).await;
-    (outbound, ReceiverStream::new(queue))
-}
-
-/// Sends a message to the task. Errors are ignored, because the reader of the responses detects a closed stream.
-pub async fn send_to_task(outbound: &TaskSender, message: TaskRequest) {
-    let _ = outbound.send(v1::ToTask { message: Some(message) }).await;
-}
-
 /// Relays input, output and signals until the command exits or the user detaches.
 async fn run_session(
     mut inbound: Streaming<v1::FromTask>,
@@ -184,12 +169,6 @@ async fn run_session(
 
 pub fn exit_code(code: i32) -> ExitCode {
     u8::try_from(code & 0xff).unwrap_or(1).into()
-}
-
-pub fn disconnected_error() -> Failure {
-    Failure::new(FailureCode::Unreachable, "the manager closed the connection before the command finished")
-        .cause("swarmd on the manager or the target node stopped or is restarting; containers keep running")
-        .hint("retry in a few seconds")
 }
 
 /// Writes a chunk of output and acknowledges it, so that the node may send the next chunk.

@@ -7,11 +7,12 @@ use swarm_compose::text_file::read_bytes;
 use swarm_docker::inspect;
 use swarm_proto::v1;
 
-use super::{for_each_name, print_objects, service};
+use super::{for_each_name, print_objects};
 use crate::cli::{FileCommand, FileUpdateArgs, ListArgs, WaitArgs};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
 use crate::output::{ANY_VALUE, Row, filter, join_labels, print, rfc3339, short_id, time_ago};
+use crate::services;
 
 /// The read limit, above the maximum size of a secret or config. The managers enforce the exact limit.
 const MAX_CONTENT_BYTES: usize = 2 << 20;
@@ -99,7 +100,7 @@ async fn update(client: &Client, kind: v1::FileKind, args: FileUpdateArgs, wait:
     println!("{}", args.name);
     if updates_services {
         for name in &updated.used_by {
-            service::follow_update(client, name, wait).await?;
+            services::follow_update(client, name, wait).await?;
         }
     }
     Ok(())

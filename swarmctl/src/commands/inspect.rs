@@ -4,10 +4,11 @@ use clap::ValueEnum;
 use serde_json::Value;
 use swarm_docker::inspect;
 
-use super::{image, network, node, print_objects, service, short_names, task, volume};
+use super::{image, network, node, print_objects, short_names, task, volume};
 use crate::cli::{InspectArgs, ObjectKind};
 use crate::client::Client;
 use crate::failure::{Failure, FailureCode, Result};
+use crate::services;
 
 /// Like Docker, prints the objects that were found even if others were not.
 pub async fn run(client: &Client, args: InspectArgs) -> Result<()> {
@@ -57,7 +58,7 @@ fn has_id_prefix(object: &Value, name: &str) -> bool {
 async fn get(client: &Client, kind: ObjectKind, name: &str) -> Result<Value> {
     Ok(match kind {
         ObjectKind::Service => inspect::service(
-            &service::get(client, name).await?,
+            &services::get(client, name).await?,
             super::cluster::fetch_privilege_profile(client).await?,
         ),
         ObjectKind::Task => task::inspect(client, name.to_owned()).await?,

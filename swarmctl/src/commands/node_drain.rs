@@ -7,11 +7,12 @@ use swarm_proto::v1;
 
 use super::doctor::hostname;
 use super::volume::drain;
-use super::{node, recovery, task};
+use super::{node, recovery};
 use crate::cli::{Availability, DrainArgs, NodeChange};
 use crate::client::Client;
 use crate::failure::Result;
 use crate::flags::Mode;
+use crate::services;
 
 const MAX_LISTED_NAMES: usize = 10;
 /// While `cluster maintain` has drained a node, this label holds the availability to restore.
@@ -46,7 +47,7 @@ pub async fn run(client: &Client, args: DrainArgs) -> Result<()> {
 /// Prints the tasks with data that a drain stops, and returns whether there are any.
 pub async fn print_warning(client: &Client, node: &v1::Node) -> Result<bool> {
     let services = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
-    let names = tasks_with_data(&services, &task::list_all(client).await?, &node.id);
+    let names = tasks_with_data(&services, &services::list_all(client).await?, &node.id);
     if !names.is_empty() {
         eprintln!(
             "Tasks with data on {}: {}. These tasks stop until the node is active again. To move their volumes to \
@@ -61,7 +62,7 @@ pub async fn print_warning(client: &Client, node: &v1::Node) -> Result<bool> {
 
 /// Whether the task runs or is about to run.
 pub fn is_live(task: &v1::Task) -> bool {
-    task.desired() <= v1::DesiredState::Running && !task::has_ended(task)
+    task.desired() <= v1::DesiredState::Running && !services::has_ended(task)
 }
 
 /// Returns the names of the live tasks that can run only on the node, because it has their data. The

@@ -16,11 +16,12 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tonic::Streaming;
 
-use super::exec::{TaskSender, await_replica, new_request_stream, send_to_task};
-use super::service;
+use super::exec::await_replica;
 use crate::cli::PortForwardArgs;
 use crate::client::Client;
 use crate::failure::{Failure, Result};
+use crate::services;
+use crate::task_stream::{TaskSender, new_request_stream, send_to_task};
 
 /// The most forwarded connections: half of a node's stream limit, so that `exec` still works. Others wait.
 const MAX_CONNECTIONS: usize = 64;
@@ -73,7 +74,7 @@ async fn accept(listener: &TcpListener, port: u16) -> (TcpStream, SocketAddr, u1
 /// Like [`open_stream`], but wakes a service that is asleep.
 async fn open(client: &Client, task: &str, port: u16) -> Result<(TaskSender, Streaming<v1::FromTask>)> {
     let opened = open_stream(client, task, port).await;
-    if opened.is_ok() || !service::get(client, task).await.is_ok_and(|it| it.asleep) {
+    if opened.is_ok() || !services::get(client, task).await.is_ok_and(|it| it.asleep) {
         return opened;
     }
     await_replica(client, task, None).await;

@@ -3,10 +3,10 @@
 //! The service is removed afterwards, even on SIGINT, SIGTERM or SIGHUP. Only a signal that is not caught (`kill -9`)
 //! leaves it behind. With `-i` or `-t`, the user is attached to the container, as with `attach`.
 
+use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use std::io::{IsTerminal, Write};
 use swarm_proto::v1;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_stream::StreamExt;
@@ -17,6 +17,7 @@ use crate::client::Client;
 use crate::detach_keys::DetachKeys;
 use crate::failure::{Failure, FailureCode, Result};
 use crate::progress::task_reason;
+use crate::services;
 
 /// How long the log stream may be idle after the container has exited.
 const LOG_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -69,7 +70,7 @@ pub async fn run_once(client: &Client, mut spec: v1::ServiceSpec, args: &RunOpti
     // Signals are caught before the service is created, so that no signal can prevent its removal.
     let mut signals = TerminationSignals::install()?;
     let name = spec.name.clone();
-    let service = super::service::create(client, spec).await?;
+    let service = services::create(client, spec).await?;
     let session = if should_attach {
         attach_when_running(client, &service.id, args, &mut signals).await
     } else {

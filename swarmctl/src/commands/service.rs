@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 
 use swarm_docker::inspect;
 use swarm_docker::to_docker::familiar_name;
-use swarm_model::{Id, STATE_FORMAT};
 use swarm_proto::v1;
 
 use super::task::print_tasks;
@@ -15,18 +14,13 @@ use crate::cli::{ListArgs, ServiceCommand, WaitArgs};
 use crate::client::Client;
 use crate::failure::{Failure, FailureCode, Result};
 use crate::flags::{self, CreateFlags, Mode, UpdateFlags};
-use crate::load_policy;
-use crate::older_managers;
 use crate::output::{ANY_VALUE, Row, filter, print, short_id};
-use crate::progress::{self, Goal};
-use crate::published_ports;
-use crate::route_auth::require_auth_services;
-use crate::route_urls::RouteUrls;
-use crate::routes;
+use crate::progress::Goal;
+use crate::services::{
+    create, edit_spec, edit_spec_with_mode, follow_progress, follow_until, get, is_updating, wake,
+};
 use crate::wait_until::WaitUntil;
-
-/// The maximum number of attempts at an update that conflicts with concurrent changes to the service.
-const MAX_UPDATE_ATTEMPTS: u32 = 5;
+use crate::{load_policy, older_managers, published_ports};
 
 pub async fn run(client: &Client, command: ServiceCommand) -> Result<()> {
     match command {
@@ -70,28 +64,6 @@ pub async fn run(client: &Client, command: ServiceCommand) -> Result<()> {
     }
 }
 
-pub async fn get(client: &Client, name: &str) -> Result<v1::Service> {
-    Ok(client.services().get(v1::GetServiceRequest { service: name.to_owned() }).await?.into_inner())
-}
-
-/// Creates a service and prints the managers' warnings to stderr.
-pub async fn create(client: &Client, spec: v1::ServiceSpec) -> Result<v1::Service> {
-    older_managers::check_service(client, &spec).await?;
-    published_ports::warn_of_unknown_addresses(client, [&spec]).await;
-    // The client-generated request ID makes retries idempotent.
-    let request_id = Id::from_u128(rand::random()).to_string();
-    let request = v1::CreateServiceRequest { spec: Some(spec), request_id };
-    let created = client.retry(|| {
-        let (mut services, request) = (client.services(), request.clone());
-        async move { services.create(request).await }
-    });
-    let response = created.await?.into_inner();
-    response.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-    response
-        .service
-        .ok_or_else(|| Failure::failed("invalid response from the manager: the service is missing"))
-}
-
 /// Derives a service name from the image name, with a time-based suffix to make collisions unlikely.
 pub fn generated_name(image: &str) -> String {
     let base = image.split('@').next().unwrap_or(image).rsplit('/').next().unwrap_or(image);
@@ -117,121 +89,6 @@ async fn create_and_wait(
     let service = create(client, spec).await?;
     println!("{}", service.id);
     follow_until(client, &service, Goal::Running, wait, until).await
-}
-
-async fn follow_progress(client: &Client, service: &v1::Service, goal: Goal, wait: &WaitArgs) -> Result<()> {
-    follow_until(client, service, goal, wait, WaitUntil::Monitored).await
-}
-
-async fn follow_until(
-    client: &Client,
-    service: &v1::Service,
-    goal: Goal,
-    wait: &WaitArgs,
-    until: WaitUntil,
-) -> Result<()> {
-    if wait.detach {
-        return Ok(());
-    }
-    if let Some(spec) = service.spec.as_ref().filter(|spec| spec.stopped && goal != Goal::Removed) {
-        if !wait.quiet {
-            eprintln!("{0} is stopped; to run it: swarmctl start {0}", spec.name);
-        }
-        return Ok(());
-    }
-    if goal != Goal::Removed && waits_for_schedule(service) {
-        if !wait.quiet {
-            let name = service.spec.as_ref().map_or("", |spec| &spec.name);
-            eprintln!("{name} runs on a schedule; to run it now: swarmctl service update --force {name}");
-        }
-        return Ok(());
-    }
-    progress::wait_until(client, service, goal, wait, until).await?;
-    if goal.stops_tasks() || !routes::is_server(service) && routes::from_service(service).is_empty() {
-        return Ok(());
-    }
-    check_server(client, &service.id, wait).await
-}
-
-/// Fails if the tasks of a service that serves ports or routes have exited. Prints its routes' URLs.
-async fn check_server(client: &Client, id: &str, wait: &WaitArgs) -> Result<()> {
-    let response = client
-        .retry(|| async { client.services().get(v1::GetServiceRequest { service: id.to_owned() }).await });
-    let services = [response.await?.into_inner()];
-    // A redirect needs no task.
-    if routes::is_server(&services[0]) {
-        progress::check_running(client, &services, wait).await?;
-    }
-    require_auth_services(client, &services).await?;
-    let urls = RouteUrls::check(client, &services).await?;
-    if !wait.quiet {
-        routes::from_service(&services[0]).iter().for_each(|route| eprintln!("{}", urls.describe(route)));
-    }
-    Ok(())
-}
-
-fn waits_for_schedule(service: &v1::Service) -> bool {
-    let runs = service
-        .update
-        .as_ref()
-        .is_some_and(|update| is_updating(service) && update.to_revision == service.revision);
-    service.spec.as_ref().is_some_and(|spec| spec.schedule.is_some()) && !runs
-}
-
-/// Waits for a service update that has already been triggered, e.g. by a changed secret.
-pub async fn follow_update(client: &Client, name: &str, wait: &WaitArgs) -> Result<()> {
-    let service = get(client, name).await?;
-    let goal = if is_updating(&service) { Goal::Updated } else { Goal::Running };
-    follow_progress(client, &service, goal, wait).await
-}
-
-fn is_updating(service: &v1::Service) -> bool {
-    service.update.as_ref().is_some_and(|update| update.state() == v1::update_status::State::Updating)
-}
-
-/// Reads, edits and writes back a service's spec. Retries on a version conflict.
-pub async fn edit_spec(
-    client: &Client,
-    name: &str,
-    edit: impl FnMut(&mut v1::ServiceSpec),
-) -> Result<v1::Service> {
-    edit_spec_with_mode(client, name, edit, false).await
-}
-
-async fn edit_spec_with_mode(
-    client: &Client,
-    name: &str,
-    mut edit: impl FnMut(&mut v1::ServiceSpec),
-    at_once: bool,
-) -> Result<v1::Service> {
-    let mut attempt = 0;
-    loop {
-        attempt += 1;
-        let service = get(client, name).await?;
-        let mut spec = service.spec.clone().unwrap_or_default();
-        edit(&mut spec);
-        load_policy::check(&spec).map_err(Failure::usage)?;
-        older_managers::check_service(client, &spec).await?;
-        let version = service.meta.map_or(0, |meta| meta.version);
-        let request = v1::UpdateServiceRequest {
-            service_id: service.id,
-            version,
-            spec: Some(spec),
-            knows_format: STATE_FORMAT,
-            at_once,
-        };
-        match client.services().update(request).await {
-            Ok(response) => {
-                let response = response.into_inner();
-                response.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-                return response.service.ok_or_else(|| {
-                    Failure::failed("invalid response from the manager: the service is missing")
-                });
-            }
-            Err(status) if status.code() == tonic::Code::Aborted && attempt < MAX_UPDATE_ATTEMPTS => {}
-            Err(status) => return Err(status.into()),
-        }
-    }
 }
 
 async fn scale(
@@ -347,21 +204,6 @@ async fn rollback(
         Err(failure) if failure.code == FailureCode::RolledBack => Ok(()),
         other => other,
     }
-}
-
-pub async fn wake(client: &Client, name: &str) -> Result<v1::Service> {
-    Ok(client.services().wake(v1::GetServiceRequest { service: name.to_owned() }).await?.into_inner())
-}
-
-/// Wakes the asleep services that `spec` depends on, and waits until they run.
-pub async fn wake_dependencies(client: &Client, spec: &v1::ServiceSpec, wait: &WaitArgs) -> Result<()> {
-    let mut woken = Vec::new();
-    for dependency in &spec.depends_on {
-        if get(client, &dependency.service).await.is_ok_and(|service| service.asleep) {
-            woken.push(wake(client, &dependency.service).await?);
-        }
-    }
-    crate::progress::wait_settled(client, woken, wait).await
 }
 
 async fn wake_all(client: &Client, names: &[String], wait: &WaitArgs) -> Result<()> {

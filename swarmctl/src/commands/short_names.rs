@@ -9,12 +9,14 @@ mod tests;
 use swarm_model::Stack;
 use swarm_proto::v1;
 
-use super::stack;
+use super::cp;
 use crate::cli::{
     Command, ContainerCommand, ImageCommand, NodeCommand, ProjectArgs, RouteCommand, RouteGroup,
     ServiceCommand, StackCommand, TaskCommand, VolumeCommand,
 };
 use crate::client::Client;
+use crate::deploy;
+use crate::failure::Result;
 
 /// An argument with a service name, which `.SLOT`, `.SLOT.TASK_ID`, `:PATH` or `=OPTIONS` may follow.
 struct NameArgument<'a> {
@@ -56,7 +58,7 @@ pub async fn expand(client: &Client, command: &mut Command) {
 async fn add_removed_services(client: &Client, filters: &mut Vec<(String, String)>) {
     for (key, service) in filters.clone().into_iter().filter(|(key, _)| key == "service") {
         if client.services().get(v1::GetServiceRequest { service: service.clone() }).await.is_err()
-            && let Ok(project) = stack::resolve_name(client, None, &ProjectArgs::default()).await
+            && let Ok(project) = deploy::resolve_name(client, None, &ProjectArgs::default()).await
         {
             filters.push((key, format!("{project}_{service}")));
         }
@@ -114,7 +116,7 @@ async fn expand_arguments(client: &Client, arguments: Vec<NameArgument<'_>>, upd
     if unknown.iter().all(|argument| stacks_with(argument.name()).is_empty()) {
         return;
     }
-    let Ok(project) = stack::resolve_name(client, None, &ProjectArgs::default()).await else {
+    let Ok(project) = deploy::resolve_name(client, None, &ProjectArgs::default()).await else {
         return;
     };
     let is_in_project = |name: &str| match specs.iter().find(|spec| spec.name == name) {
@@ -153,7 +155,7 @@ fn name_arguments(command: &mut Command) -> Vec<NameArgument<'_>> {
         Command::PortForward(args) => whole([&mut args.task]),
         Command::Cp(args) => {
             let paths = [&mut args.source, &mut args.target].into_iter();
-            whole(paths.filter(|path| super::exec::copy::split_task_path(path).is_some()))
+            whole(paths.filter(|path| cp::split_task_path(path).is_some()))
         }
         Command::Stats(args) => whole(&mut args.targets),
         Command::Top(args) => whole(&mut args.task),
@@ -212,4 +214,15 @@ fn at_offsets(names: Vec<(&mut String, usize)>) -> impl Iterator<Item = NameArgu
 
 fn service_filters(filters: &mut [(String, String)]) -> Vec<NameArgument<'_>> {
     whole(filters.iter_mut().filter(|(key, _)| key == "service").map(|(_, value)| value))
+}
+
+/// Replaces the service of `exec --preview` by its full name.
+pub async fn qualify_names(client: &Client, command: &mut Command) -> Result<()> {
+    if let Command::Exec(args) = command
+        && let Some(preview) = args.preview.take()
+    {
+        let project = ProjectArgs { preview: Some(preview), ..ProjectArgs::default() };
+        args.task = format!("{}_{}", deploy::resolve_name(client, None, &project).await?, args.task);
+    }
+    Ok(())
 }

@@ -1,41 +1,23 @@
 //! `up`, `down` and `stack`: manage an application from Compose files as one cluster object.
 
-mod colocated_members;
-pub mod compose;
-mod deploy;
-mod deploy_request;
-mod directory_stats;
-mod failure_logs;
+pub mod config;
 mod foreground;
-mod host_directories;
-mod images;
-mod list_rollback_remove;
-mod local_files;
-mod name_clash;
-mod note_filter;
-mod one_off;
-pub mod preview;
-mod print_changes;
-mod progress;
-mod project;
-mod pulled_images;
-pub mod refresh;
-mod secret_commands;
-mod seed_volumes;
-mod traefik;
-mod up_options;
+mod plan;
+mod removal;
+mod revisions;
 
 use std::process::ExitCode;
 
 use swarm_proto::v1;
 
-use super::{for_each_name, logs, service, stop_timeout};
-use crate::cli::{DownArgs, ProjectArgs, ServiceCommand, StackCommand, StackSpecArgs, UpArgs, UpOptions};
+use super::{for_each_name, logs, service};
+use crate::cli::{DownArgs, ListArgs, ProjectArgs, ServiceCommand, StackCommand, UpArgs, UpOptions};
 use crate::client::Client;
+use crate::deploy::progress::FollowUntil;
+use crate::deploy::{apply, resolve_name};
 use crate::failure::Result;
-use progress::FollowUntil;
-pub use project::config;
-pub use traefik::print_routes;
+use crate::output::{ANY_VALUE, Row, filter, print, relative_time, rfc3339, time_ago};
+use crate::services::stop_timeout;
 
 pub async fn up(client: &Client, args: UpArgs) -> Result<ExitCode> {
     let UpArgs { services, mut deploy, monitor, dry_run, no_deps, stop, foreground, .. } = args;
@@ -43,14 +25,14 @@ pub async fn up(client: &Client, args: UpArgs) -> Result<ExitCode> {
     deploy.stack_args.up = UpOptions { no_deps, is_foreground, exit_code_service, stop_timeout: stop };
     if dry_run {
         let format = crate::output::Format::Table;
-        return deploy::plan(client, &deploy.stack_args, &services, &format).await;
+        return plan::plan(client, &deploy.stack_args, &services, &format).await;
     }
     if is_foreground {
         return foreground::up(client, deploy, &services, &foreground).await;
     }
     deploy.wait.detach &= !deploy.wait_anyway;
     let until = if monitor { FollowUntil::MonitoringDone } else { FollowUntil::Settled };
-    deploy::up(client, &deploy, &services, until).await.map(|_| ExitCode::SUCCESS)
+    apply::up(client, &deploy, &services, until).await.map(|_| ExitCode::SUCCESS)
 }
 
 pub async fn down(client: &Client, mut args: DownArgs) -> Result<()> {
@@ -63,7 +45,7 @@ pub async fn down(client: &Client, mut args: DownArgs) -> Result<()> {
         let in_stack = specs.filter(|spec| spec.labels.get(swarm_model::Stack::LABEL) == Some(&name));
         stop_timeout::set(client, &in_stack.map(|spec| spec.name).collect::<Vec<_>>(), args.stop).await?;
     }
-    list_rollback_remove::down(client, &name, &args).await
+    removal::down(client, &name, &args).await
 }
 
 pub async fn run(client: &Client, command: StackCommand) -> Result<ExitCode> {
@@ -71,13 +53,13 @@ pub async fn run(client: &Client, command: StackCommand) -> Result<ExitCode> {
         StackCommand::Deploy { name, mut deploy } => {
             deploy.stack_args.project.project_name = name.or(deploy.stack_args.project.project_name);
             deploy.wait.detach &= !deploy.wait_anyway;
-            deploy::deploy(client, &deploy, &[], FollowUntil::MonitoringDone).await?;
+            apply::deploy(client, &deploy, &[], FollowUntil::MonitoringDone).await?;
         }
         StackCommand::Plan { name, mut stack_args, format } => {
             stack_args.project.project_name = name.or(stack_args.project.project_name);
-            return deploy::plan(client, &stack_args, &[], &format.format).await;
+            return plan::plan(client, &stack_args, &[], &format.format).await;
         }
-        StackCommand::Ls(args) => list_rollback_remove::list(client, &args).await?,
+        StackCommand::Ls(args) => list(client, &args).await?,
         StackCommand::Ps { name, list } => {
             let services = get(client, name).await?.services;
             service::run(client, ServiceCommand::Ps { services, list }).await?;
@@ -91,18 +73,16 @@ pub async fn run(client: &Client, command: StackCommand) -> Result<ExitCode> {
             logs::show(client, vec![logs::LogTarget::stack(client, name).await?], &lines).await?;
         }
         StackCommand::History { name, format } => {
-            list_rollback_remove::history(&get(client, name).await?, &format.format)?;
+            revisions::history(&get(client, name).await?, &format.format)?;
         }
         StackCommand::Rollback { name, to, dry_run, wait } => {
             let name = resolve_name(client, name, &ProjectArgs::default()).await?;
-            return list_rollback_remove::roll_back(client, name, to.unwrap_or(0), dry_run, &wait).await;
+            return revisions::roll_back(client, name, to.unwrap_or(0), dry_run, &wait).await;
         }
         StackCommand::Restore(args) => super::stack_restore::run(client, &args).await?,
         StackCommand::Rm { names, volumes, purge, wait } => {
-            for_each_name(&names, async |name| {
-                list_rollback_remove::remove(client, name, volumes, purge, &wait).await
-            })
-            .await?;
+            for_each_name(&names, async |name| removal::remove(client, name, volumes, purge, &wait).await)
+                .await?;
         }
         // `stack config` needs no cluster, so it was handled before connecting.
         StackCommand::Config(_) => {}
@@ -110,62 +90,42 @@ pub async fn run(client: &Client, command: StackCommand) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Loads the selected services of the project, and creates the undeclared volumes that `compose run -v` names.
-async fn open_for_deployment(
-    client: &Client,
-    stack_args: &StackSpecArgs,
-    services: &[String],
-) -> Result<swarm_compose::Project> {
-    let mut project = open_selected(&preview::project_args(client, stack_args).await?, services)?;
-    if stack_args.up.no_deps {
-        project.skip_dependencies(services);
-    }
-    secret_commands::check_deployed(client, &project, &stack_args.secrets).await?;
-    secret_commands::run(&mut project, &stack_args.secrets).await?;
-    // A preview declares these volumes as its own.
-    if project.preview.is_none() {
-        one_off::mounts::create_missing_volumes(client, &project).await?;
-    }
-    Ok(project)
-}
-
-/// Reads the project, reduced to `services` and their dependencies. Naming a service activates its profiles.
-fn open_selected(args: &ProjectArgs, services: &[String]) -> Result<swarm_compose::Project> {
-    let mut project = project::open(args)?;
-    let activates_profile = services.iter().any(|name| project.disabled_services.contains_key(name));
-    project.select(services).map_err(project::to_failure)?;
-    // Reload with the new profiles, as the first load skipped inactive services' files. Stdin cannot be reread.
-    if activates_profile && !args.file.iter().any(|file| file == "-") {
-        project = project::open(&ProjectArgs { profile: project.active_profiles, ..args.clone() })?;
-        project.select(services).map_err(project::to_failure)?;
-    }
-    Ok(project)
-}
-
 async fn get(client: &Client, name: Option<String>) -> Result<v1::Stack> {
     let name = resolve_name(client, name, &ProjectArgs::default()).await?;
     Ok(client.stacks().get(v1::GetStackRequest { name }).await?.into_inner())
 }
 
-/// Returns `name`, or without it the name of the Compose project that `here` selects. With `--preview`, returns the
-/// stack of that project's preview.
-pub async fn resolve_name(client: &Client, name: Option<String>, here: &ProjectArgs) -> Result<String> {
-    if let Some(preview) = &here.preview {
-        let stack = match name {
-            Some(of) => swarm_model::Preview::stack_name(&of, preview),
-            None => project::open(here)?.project_name,
-        };
-        return preview::find(client, &stack, preview).await.map(|_| stack);
+pub async fn list(client: &Client, args: &ListArgs) -> Result<()> {
+    let stacks = client.stacks().list(v1::ListStacksRequest {}).await?.into_inner().stacks;
+    let has_previews = stacks.iter().any(|stack| stack.preview.is_some());
+    let row = |stack: &v1::Stack| {
+        let updated = stack.meta.map_or(0, |meta| meta.updated_at);
+        let v1::Preview { of, name, expires_at } = stack.preview.clone().unwrap_or_default();
+        let row = Row::default()
+            .column("NAME", "Name", stack.name.clone())
+            .column("SERVICES", "Services", stack.services.len())
+            .column("REVISION", "Revision", stack.revision)
+            .column("STATE", "State", state_name(stack))
+            .column("DEPLOYED", "DeployedSince", time_ago(updated))
+            .field("DeployedAt", rfc3339(updated))
+            .field("Message", stack.message.clone())
+            .field("Orchestrator", "Swarm")
+            .field("Preview", name)
+            .field("ExpiresAt", if expires_at == 0 { String::new() } else { rfc3339(expires_at) });
+        let expiry = relative_time(expires_at);
+        match has_previews {
+            true => row.column("PREVIEW OF", "PreviewOf", of).column("EXPIRES", "Expires", expiry),
+            false => row.field("PreviewOf", of).field("Expires", expiry),
+        }
+    };
+    let rows = filter(stacks.iter().map(row).collect(), &args.filter, &[("name", "Name", ANY_VALUE)])?;
+    if args.quiet {
+        rows.iter().filter_map(|row| row.field_text("Name")).for_each(|name| println!("{name}"));
+        return Ok(());
     }
-    if let Some(name) = name {
-        return Ok(name);
-    }
-    let project = project::open(here)?;
-    name_clash::check_origin(client, &project, &seed_volumes::list_volumes(client).await?).await?;
-    Ok(project.project_name)
+    print(&rows, &args.format.format, &["NAME", "SERVICES", "REVISION", "STATE", "DEPLOYED"])
 }
 
-/// The name and directory of the Compose project that the current directory belongs to.
-pub fn project_directory() -> Option<(String, String)> {
-    project::open(&ProjectArgs::default()).ok().map(|project| (project.project_name, project.directory))
+fn state_name(stack: &v1::Stack) -> String {
+    stack.state().as_str_name().to_lowercase().replace('_', " ")
 }

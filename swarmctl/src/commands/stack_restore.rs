@@ -7,16 +7,16 @@ use std::collections::BTreeSet;
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 
-use super::exec::copy;
 use super::recovery::confirm;
-use super::stop_and_start::one_shot::RunOutcome;
+use super::time_flag;
 use super::volume::backup::{self, instants};
-use super::volume::trash;
-use super::{stop_and_start, time_flag};
 use crate::cli::{StackRestoreArgs, WaitArgs};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
 use crate::output::{rfc3339, time_ago};
+use crate::services::reruns::RunOutcome;
+use crate::services::{self, control};
+use crate::task_stream::{copy, undo};
 use volumes::{Inventory, VolumePair};
 
 /// The restore of one volume.
@@ -69,7 +69,7 @@ pub async fn run(client: &Client, args: &StackRestoreArgs) -> Result<()> {
         advice += &format!(", then run: {start}");
         eprintln!("Stopping the services. If the restore is interrupted, {advice}");
         let hint = format!("no data was changed; to start the services again: {start}");
-        stop_and_start::stop(client, &running, &wait).await.map_err(|failure| failure.hint(hint))?;
+        control::stop(client, &running, &wait).await.map_err(|failure| failure.hint(hint))?;
     }
     restore_volumes(client, &steps).await.map_err(|failure| {
         failure.hint(format!(
@@ -81,7 +81,7 @@ pub async fn run(client: &Client, args: &StackRestoreArgs) -> Result<()> {
     }
     if !running.is_empty() {
         eprintln!("Starting the services.");
-        let started = stop_and_start::start(client, &running, &wait).await;
+        let started = control::start(client, &running, &wait).await;
         started.map_err(|failure| {
             failure.with_subject("the volumes were restored, but a service did not start")
         })?;
@@ -159,7 +159,7 @@ async fn plan(
                 backup: backup.name.clone(),
                 replace: true,
                 identity: identity.clone(),
-                undo: trash::undo_options(args.purge),
+                undo: undo::undo_options(args.purge),
                 ..Default::default()
             };
             let held_schedule = pair.target.backups.clone().filter(|it| it.is_paused || it.made_at == 0);
@@ -267,7 +267,7 @@ pub async fn services_to_stop(client: &Client, users: &BTreeSet<&String>) -> Res
             continue;
         };
         // Starting a service that has completed, e.g. a migration, would run it again.
-        let tasks = stop_and_start::tasks_of(client, service).await?;
+        let tasks = services::list_for_service(client, service).await?;
         if spec.schedule.is_none() && RunOutcome::from_tasks(service, &tasks) == RunOutcome::Completed {
             continue;
         }

@@ -7,15 +7,15 @@ use swarm_docker::inspect;
 use swarm_docker::to_docker::{desired_state, familiar_name};
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
-use swarm_proto::v1::from_task::Message as TaskReply;
 
-use super::exec::{disconnected_error, new_request_stream};
 use super::print_objects;
 use crate::cli::{ListArgs, PsArgs, TaskCommand};
 use crate::client::Client;
-use crate::failure::{Failure, Result};
+use crate::failure::Result;
 use crate::output::{ANY_VALUE, Row, filter, print, rfc3339, short_id, time_ago};
 use crate::progress::{TASK_STATES, task_state};
+use crate::services::{has_container, has_ended, list_all};
+use crate::task_stream::send_request;
 
 pub async fn run(client: &Client, command: TaskCommand) -> Result<()> {
     match command {
@@ -35,10 +35,6 @@ pub async fn run(client: &Client, command: TaskCommand) -> Result<()> {
             Ok(())
         }
     }
-}
-
-pub async fn list_all(client: &Client) -> Result<Vec<v1::Task>> {
-    Ok(client.tasks().list(v1::ListTasksRequest::default()).await?.into_inner().tasks)
 }
 
 pub async fn inspect(client: &Client, task: String) -> Result<Value> {
@@ -72,34 +68,6 @@ async fn asleep_services(client: &Client, tasks: &[v1::Task]) -> Vec<String> {
     let Ok(listed) = client.services().list(v1::ListServicesRequest {}).await else { return Vec::new() };
     let asleep = listed.into_inner().services.into_iter().filter(|it| it.asleep && idle.contains(&it.id));
     asleep.filter_map(|service| Some(service.spec?.name)).collect()
-}
-
-/// Whether the task's container runs. The task stays in the starting state until its health check passes.
-pub fn has_container(task: &v1::Task) -> bool {
-    let state = task.status.as_ref().map(v1::TaskStatus::state);
-    matches!(state, Some(v1::TaskState::Starting | v1::TaskState::Running))
-}
-
-pub fn has_ended(task: &v1::Task) -> bool {
-    task.status.as_ref().is_some_and(|status| status.state() >= v1::TaskState::Complete)
-}
-
-pub async fn list_for_service(client: &Client, service: &v1::Service) -> Result<Vec<v1::Task>> {
-    let request = v1::ListTasksRequest { service_id: service.id.clone(), ..Default::default() };
-    Ok(client.tasks().list(request).await?.into_inner().tasks)
-}
-
-/// Sends a request to the task's agent and waits for the `Ended` response.
-pub async fn send_request(client: &Client, task: String, action: What) -> Result<()> {
-    let first_message = v1::BeginTaskStream { task, what: Some(action) };
-    // The sender must stay alive, because a closed request stream counts as a disconnected client.
-    let (_sender, queue) = new_request_stream(first_message).await;
-    let mut responses = client.task_streams().exec(queue).await?.into_inner();
-    match responses.message().await?.and_then(|message| message.message) {
-        Some(TaskReply::Ended(_)) => Ok(()),
-        Some(TaskReply::Refused(refused)) => Err(Failure::failed(refused.reason)),
-        _ => Err(disconnected_error()),
-    }
 }
 
 /// Prints the tasks by slot: the current task first, then the others, which may be newer after a rollback.

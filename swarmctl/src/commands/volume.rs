@@ -16,12 +16,12 @@ use swarm_docker::to_docker;
 use swarm_proto::v1;
 use tonic::Code;
 
-use super::exec::copy;
-use super::{for_each_name, print_objects};
+use super::{cp, for_each_name, print_objects};
 use crate::cli::{ListArgs, VolumeCommand};
 use crate::client::Client;
 use crate::failure::Result;
 use crate::output::{ANY_VALUE, Row, filter, format_size, print, rfc3339, time_ago};
+use crate::task_stream::copy;
 
 pub async fn run(client: &Client, command: VolumeCommand) -> Result<()> {
     match command {
@@ -71,9 +71,9 @@ pub async fn run(client: &Client, command: VolumeCommand) -> Result<()> {
             None => backup::list_schedules(client, &format.format, quiet).await,
         },
         VolumeCommand::Restore(args) => backup::restore(client, args).await,
-        VolumeCommand::Export { name, node } => copy::export(client, name, node).await,
+        VolumeCommand::Export { name, node } => cp::export(client, name, node).await,
         VolumeCommand::Import { name, file, node, force, purge } => {
-            let mut archive = copy::open_archive(&name, file.as_deref())?;
+            let mut archive = cp::open_archive(&name, file.as_deref())?;
             if find_existing(client, &name).await?.is_none() {
                 create(client, name.clone(), Vec::new(), false, 0).await?;
             }
@@ -81,7 +81,7 @@ pub async fn run(client: &Client, command: VolumeCommand) -> Result<()> {
                 name,
                 node,
                 replace: force,
-                undo: trash::undo_options(purge),
+                undo: crate::task_stream::undo::undo_options(purge),
                 ..Default::default()
             };
             copy::import(client, request, move |mut out| std::io::copy(&mut archive, &mut out).map(drop))

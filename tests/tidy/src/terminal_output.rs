@@ -12,11 +12,11 @@ const EXEMPT: &[(&str, &str)] = &[
     ("commands/logs.rs", "container output"),
     ("commands/run.rs", "container output"),
     ("commands/exec.rs", "container output"),
-    ("commands/exec/copy.rs", "archives"),
+    ("commands/cp.rs", "archives"),
     ("commands/image.rs", "archives"),
     ("commands/recovery.rs", "cluster backups"),
-    ("commands/stack/project.rs", "the resolved Compose file"),
-    ("commands/stack/compose/list.rs", "JSON"),
+    ("commands/stack/config.rs", "the resolved Compose file"),
+    ("commands/compose/list.rs", "JSON"),
 ];
 
 /// Counts the expressions that can write to stdout or stderr without escaping.

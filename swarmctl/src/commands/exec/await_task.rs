@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use swarm_proto::v1;
 
 use crate::client::Client;
-use crate::commands::stop_and_start::one_shot::{self, RunOutcome};
-use crate::commands::{service, task};
+use crate::services::reruns::{self, RunOutcome};
+use crate::services::{self};
 
 /// How long to wait for a starting task, which may need an image pull or a dependency's first health check.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
@@ -59,14 +59,14 @@ pub async fn await_replica(client: &Client, service: &str, slot: Option<u32>) {
 async fn wait(client: &Client, name: &str, selection: &TaskSelection) {
     let (started, mut has_notified) = (Instant::now(), false);
     loop {
-        let Ok(service) = service::get(client, name).await else { return };
+        let Ok(service) = services::get(client, name).await else { return };
         if service.asleep
             && selection.id.is_none()
-            && let Err(failure) = service::wake(client, name).await
+            && let Err(failure) = services::wake(client, name).await
         {
             return eprintln!("warning: {name} is asleep, and cannot be woken: {failure}");
         }
-        let Ok(tasks) = task::list_for_service(client, &service).await else { return };
+        let Ok(tasks) = services::list_for_service(client, &service).await else { return };
         let (Some(limit), Some(spec)) = (wait_timeout(&service, &tasks, selection), &service.spec) else {
             return;
         };
@@ -87,9 +87,9 @@ async fn wait(client: &Client, name: &str, selection: &TaskSelection) {
 }
 
 async fn has_failed_dependency(client: &Client, spec: &v1::ServiceSpec) -> bool {
-    for name in one_shot::awaited_dependencies(spec) {
-        if let Ok(service) = service::get(client, name).await
-            && let Ok(tasks) = task::list_for_service(client, &service).await
+    for name in reruns::awaited_dependencies(spec) {
+        if let Ok(service) = services::get(client, name).await
+            && let Ok(tasks) = services::list_for_service(client, &service).await
             && RunOutcome::from_tasks(&service, &tasks) == RunOutcome::Failed
         {
             return true;
@@ -128,7 +128,7 @@ fn wait_timeout(service: &v1::Service, tasks: &[v1::Task], selection: &TaskSelec
 }
 
 fn should_run(task: &v1::Task) -> bool {
-    task.desired() <= v1::DesiredState::Running && !task::has_ended(task)
+    task.desired() <= v1::DesiredState::Running && !services::has_ended(task)
 }
 
 /// Whether the task should run and has a container. A starting task has one only once it reports a PID.

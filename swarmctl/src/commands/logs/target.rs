@@ -7,7 +7,7 @@ use tonic::{Code, Streaming};
 
 use crate::cli::{LogDisplayArgs, ProjectArgs};
 use crate::client::Client;
-use crate::commands::stack;
+use crate::deploy;
 use crate::failure::{Failure, Result};
 
 /// A name of at least this length that matches an ID is meant as that ID.
@@ -48,7 +48,7 @@ impl LogTarget {
     /// ID prefix, and any other name in the history.
     pub async fn resolve(client: &Client, name: &str) -> Result<Self> {
         let project_name = async || {
-            let project = stack::resolve_name(client, None, &ProjectArgs::default()).await.ok()?;
+            let project = deploy::resolve_name(client, None, &ProjectArgs::default()).await.ok()?;
             Some(format!("{project}_{name}"))
         };
         let found = match client.services().get(v1::GetServiceRequest { service: name.to_owned() }).await {

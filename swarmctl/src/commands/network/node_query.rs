@@ -9,7 +9,7 @@ use swarm_proto::v1::from_task::Message as TaskReply;
 use tokio::time::{Instant, timeout_at};
 
 use crate::client::Client;
-use crate::commands::exec::new_request_stream;
+use crate::task_stream::new_request_stream;
 
 const MAX_CONCURRENT_QUERIES: usize = 64;
 /// The timeout per node, so that a hanging node does not delay the other queries for long.

@@ -11,14 +11,15 @@ use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
 use swarm_proto::v1;
 
-use super::deploy;
-use super::progress::FollowUntil;
 use crate::cli::{DeployArgs, ForegroundArgs, LogDisplayArgs, WaitArgs};
 use crate::client::Client;
 use crate::commands::run::TerminationSignals;
-use crate::commands::{exec, logs, service, stop_timeout, task};
+use crate::commands::{exec, logs};
+use crate::deploy::apply;
+use crate::deploy::progress::FollowUntil;
 use crate::failure::{Failure, FailureCode, Result};
 use crate::output::rfc3339;
+use crate::services::{self, stop_timeout};
 use exits::{ContainerExit, ForegroundRun, StopReason};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -32,15 +33,15 @@ pub async fn up(
     options: &ForegroundArgs,
 ) -> Result<ExitCode> {
     let earlier_tasks =
-        task::list_all(client).await?.into_iter().map(|task| (task.id.clone(), task)).collect();
+        services::list_all(client).await?.into_iter().map(|task| (task.id.clone(), task)).collect();
     let mut output = LogFollower::new(client, options.no_log_prefix);
     (args.wait.detach, args.keep_failed) = (true, true);
-    let stack = deploy::up(client, &args, names, FollowUntil::Settled).await?;
+    let stack = apply::up(client, &args, names, FollowUntil::Settled).await?;
     let mut signals = TerminationSignals::install()?;
     let mut services = Vec::new();
     for spec in &stack.services {
-        let found = service::get(client, &spec.name).await?;
-        services.push(if found.asleep { service::wake(client, &found.id).await? } else { found });
+        let found = services::get(client, &spec.name).await?;
+        services.push(if found.asleep { services::wake(client, &found.id).await? } else { found });
     }
     // Do not wait for scheduled jobs or services without replicas, because they start no container now.
     let started =
@@ -84,12 +85,14 @@ async fn watch(
         let tasks = output.print_during(tasks_of(client, services)).await?;
         let shown = tasks
             .iter()
-            .filter(|it| !run.exited_earlier(it) && (task::has_container(it) || task::has_ended(it)));
+            .filter(|it| !run.exited_earlier(it) && (services::has_container(it) || services::has_ended(it)));
         shown.for_each(|task| output.follow(task, run.earlier_tasks.contains_key(&task.id)));
         if let Some(reason) = run.stop_reason(&tasks) {
             return Ok(reason);
         }
-        if tasks.iter().all(task::has_ended) && output.print_during(is_any_stopped(client, services)).await? {
+        if tasks.iter().all(services::has_ended)
+            && output.print_during(is_any_stopped(client, services)).await?
+        {
             return Err(Failure::failed("another command stopped the services"));
         }
         waiting.retain(|spec| !run.has_started(spec, &tasks));
@@ -104,7 +107,7 @@ async fn watch(
 
 async fn is_any_stopped(client: &Client, services: &[v1::Service]) -> Result<bool> {
     for service in services {
-        if service::get(client, &service.id).await?.spec.is_some_and(|spec| spec.stopped) {
+        if services::get(client, &service.id).await?.spec.is_some_and(|spec| spec.stopped) {
             return Ok(true);
         }
     }

@@ -20,9 +20,9 @@ use super::moving::ProgressLine;
 use super::{create, find_existing, get, get_any_volume, list_all, list_registered, restore_lost};
 use crate::cli::{S3Args, VolumeRestoreArgs};
 use crate::client::Client;
-use crate::commands::exec::{disconnected_error, new_request_stream};
 use crate::failure::{Failure, Result};
-use crate::output::{Format, Row, format_size, print, rfc3339, time_ago};
+use crate::output::{Format, Row, format_duration, format_size, print, rfc3339, time_ago};
+use crate::task_stream::{disconnected_error, new_request_stream, undo};
 
 const MAX_IDENTITY_BYTES: u64 = 64 << 10;
 const NOTE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -192,7 +192,7 @@ pub async fn restore(client: &Client, args: VolumeRestoreArgs) -> Result<()> {
         ..
     } = args;
     let identity = read_identity(identity.as_deref())?;
-    let undo = super::trash::undo_options(purge);
+    let undo = undo::undo_options(purge);
     let Some(name) = name else {
         let place = from.map(|from| parse_location(&from, &store)).transpose()?;
         let template =
@@ -298,7 +298,7 @@ pub(super) async fn run_request(client: &Client, action: What, verb: &str) -> Re
             Some(TaskReply::Begun(_)) => {}
             Some(TaskReply::Notice(notice)) => eprintln!("warning: {notice}"),
             Some(TaskReply::BackupProgress(progress)) => line.show(&format_progress(progress, verb), ""),
-            Some(TaskReply::TrashReceipt(receipt)) => super::trash::print_receipt(&receipt),
+            Some(TaskReply::TrashReceipt(receipt)) => undo::print_receipt(&receipt),
             Some(TaskReply::Backup(backup)) => found.push(backup),
             Some(TaskReply::Stderr(text)) => reason.push_str(&String::from_utf8_lossy(&text)),
             Some(TaskReply::Refused(refused)) => break Err(Failure::failed(refused.reason)),
@@ -406,10 +406,4 @@ pub fn inspect_json(schedule: &v1::BackupSchedule) -> serde_json::Value {
         "FailedAt": non_empty(&rfc3339(schedule.failed_at)),
         "Problem": schedule_problem(schedule),
     })
-}
-
-/// Formats a duration compactly, e.g. `6h` or `1h30m`.
-pub fn format_duration(milliseconds: u64) -> String {
-    let span = jiff::SignedDuration::try_from(Duration::from_millis(milliseconds)).unwrap_or_default();
-    format!("{span:#}").replace(' ', "")
 }

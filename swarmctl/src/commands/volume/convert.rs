@@ -7,10 +7,11 @@ use swarm_model::Stack;
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 
-use super::super::exec::copy;
 use crate::client::Client;
+use crate::deploy::project;
 use crate::failure::{Failure, Result};
 use crate::local_node;
+use crate::task_stream::{copy, undo};
 
 pub async fn run(client: &Client, name: &str, path: Option<PathBuf>) -> Result<()> {
     crate::older_managers::require_format(client, 14, "volume convert").await?;
@@ -40,7 +41,7 @@ pub async fn run(client: &Client, name: &str, path: Option<PathBuf>) -> Result<(
                 name: name.to_owned(),
                 directory,
                 keep_as: keep_as.clone(),
-                undo: super::trash::undo_options(false),
+                undo: undo::undo_options(false),
             }),
         )
         .await?;
@@ -68,8 +69,8 @@ fn project_path(volume: &v1::Volume) -> Result<PathBuf> {
     if let Some((below, home)) = path.strip_prefix("~/").zip(std::env::home_dir()) {
         return Ok(home.join(below));
     }
-    let project = super::super::stack::project_directory()
-        .filter(|(stack, _)| volume.labels.get(Stack::LABEL) == Some(stack));
+    let project =
+        project::project_directory().filter(|(stack, _)| volume.labels.get(Stack::LABEL) == Some(stack));
     let (_, directory) =
         project.ok_or_else(|| path_required("its Compose project was not found in this directory"))?;
     Ok(Path::new(&directory).join(path))

@@ -7,15 +7,15 @@ use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 use tonic::Code;
 
-use super::backup::{choose_location, format_duration, run_request};
+use super::backup::{choose_location, run_request};
 use super::{get_any_volume, list_all};
 use crate::cli::BackupArgs;
 use crate::client::Client;
-use crate::commands::exec::disconnected_error;
 use crate::failure::{Failure, Result};
 use crate::older_managers::require_format;
-use crate::output::format_size;
+use crate::output::{format_duration, format_size};
 use crate::parse;
+use crate::task_stream::disconnected_error;
 
 /// A volume, and the settings with which it is backed up. `keep` is 0 for a manual backup.
 struct Member<'a> {

@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use swarm_proto::v1;
 
 use super::super::recovery::confirm;
-use super::trash::{Removal, undo_options};
+use super::trash::Removal;
 use super::{get_any_volume, hostname, list_registered, node_summary, total_size, volume_row};
 use crate::cli::PruneArgs;
 use crate::client::Client;
 use crate::failure::{Failure, Result};
 use crate::output::{ANY_VALUE, filter, format_size};
+use crate::task_stream::undo::undo_options;
 
 pub async fn remove(client: &Client, volume: &v1::Volume, purge: bool) -> Result<()> {
     client

@@ -1,6 +1,5 @@
 //! The nodes' trash: `volume trash`, and the messages with which other commands say how to undo them.
 
-use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
@@ -8,27 +7,19 @@ use swarm_model::TrashTerms;
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 
-use super::super::exec::copy;
 use super::super::recovery::confirm;
-use super::backup::format_duration;
 use crate::cli::{TrashArgs, TrashSelection};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
 use crate::older_managers;
-use crate::output::{Row, format_size, print, rfc3339, time_ago};
+use crate::output::{Row, format_duration, format_size, print, rfc3339, time_ago};
+use crate::task_stream::copy;
+use crate::task_stream::undo::{UNDO_ID, undo_advice};
 
 /// How long to wait for nodes to remove data. Until then, the names of the volumes cannot be used again.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 const LIST_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Everything that this run of `swarmctl` removes is undone together.
-static UNDO_ID: LazyLock<String> = LazyLock::new(|| format!("{:010x}", rand::random::<u64>() >> 24));
-
-#[expect(clippy::unnecessary_wraps, reason = "requests have an optional field for it")]
-pub fn undo_options(purge: bool) -> Option<v1::UndoOptions> {
-    Some(v1::UndoOptions { id: UNDO_ID.clone(), purge })
-}
 
 pub async fn set_retention(client: &Client, retention: Option<Duration>) -> Result<()> {
     let Some(retention) = retention else { return Ok(()) };
@@ -128,22 +119,6 @@ fn row(Trashed { hostname, entry, metadata, terms, .. }: &Trashed) -> Row {
         .column("EXPIRES IN", "ExpiresIn", format_duration(entry.remaining_ms / 60_000 * 60_000))
         .field("RemovedAt", rfc3339(terms.at))
         .field("HostPath", entry.host_path.clone())
-}
-
-/// Says what became of the data that an import, restore or undo has replaced.
-pub fn print_receipt(v1::TrashReceipt { volume, is_kept, retention_ms }: &v1::TrashReceipt) {
-    let data = format!("the previous data of volume {volume}");
-    match (is_kept, retention_ms) {
-        (true, _) => eprintln!("{data} is kept {}", undo_advice(*retention_ms, "")),
-        (false, 0) => eprintln!("{data} was purged"),
-        (false, _) => eprintln!("warning: {data} was purged, because less than a fifth of its disk is free"),
-    }
-}
-
-fn undo_advice(retention_ms: u64, flags: &str) -> String {
-    let time =
-        if retention_ms == 0 { String::new() } else { format!(" for {}", format_duration(retention_ms)) };
-    format!("in the trash{time}; to undo: swarmctl volume undo --id {}{flags}", *UNDO_ID)
 }
 
 /// Volumes that the managers have agreed to remove, as they were before. Each lists the copies that are to go.

@@ -5,14 +5,15 @@ use std::collections::BTreeSet;
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 
-use super::super::exec::copy;
-use super::super::{stack_restore, stop_and_start};
+use super::super::stack_restore;
 use super::moving;
 use super::trash::{self, Trashed};
 use crate::cli::{TrashSelection, UndoArgs, WaitArgs};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
 use crate::output::time_ago;
+use crate::services::control;
+use crate::task_stream::{copy, undo};
 
 pub async fn run(client: &Client, args: &UndoArgs) -> Result<()> {
     // A removal through the Docker API returns before the nodes have moved the data to their trash.
@@ -30,7 +31,7 @@ pub async fn run(client: &Client, args: &UndoArgs) -> Result<()> {
     let start = format!("swarmctl start {}", running.join(" "));
     if !running.is_empty() {
         eprintln!("Stopping the services that use the data. If this command is interrupted, run: {start}");
-        stop_and_start::stop(client, &running, &wait).await?;
+        control::stop(client, &running, &wait).await?;
     }
     for (done, entry) in entries.iter().enumerate() {
         let Err(failure) = recover(client, entry, &names).await else { continue };
@@ -38,8 +39,7 @@ pub async fn run(client: &Client, args: &UndoArgs) -> Result<()> {
             "fix the cause and run swarmctl volume undo --id {}, or add --as NEW {}",
             entry.terms.id, entry.entry.volume
         );
-        if !running.is_empty() && (done > 0 || stop_and_start::start(client, &running, &wait).await.is_err())
-        {
+        if !running.is_empty() && (done > 0 || control::start(client, &running, &wait).await.is_err()) {
             hint += &format!(
                 ". The services stay stopped, so that none runs on mixed data; afterwards run: {start}"
             );
@@ -49,7 +49,7 @@ pub async fn run(client: &Client, args: &UndoArgs) -> Result<()> {
             .hint(hint));
     }
     if !running.is_empty() {
-        let started = stop_and_start::start(client, &running, &wait).await;
+        let started = control::start(client, &running, &wait).await;
         started
             .map_err(|failure| failure.with_subject("the data was recovered, but a service did not start"))?;
     }
@@ -157,7 +157,7 @@ fn import_request(Trashed { node_id, entry, .. }: &Trashed, together: &[String])
         name: entry.volume.clone(),
         node: node_id.clone(),
         replace: true,
-        undo: trash::undo_options(false),
+        undo: undo::undo_options(false),
         together: together.to_vec(),
         trash_key: entry.key.clone(),
         ..Default::default()

@@ -12,8 +12,8 @@ use crate::cli::RebootPolicy;
 use crate::commands::doctor::hostname;
 use crate::commands::node_drain::{RESTORE_LABEL, format_names, is_live, tasks_with_data};
 use crate::commands::provision::health::non_voter_reason;
-use crate::commands::task::has_container;
 use crate::flags::Mode;
+use crate::services::has_container;
 
 /// The cluster at one time.
 #[derive(Debug, Default)]

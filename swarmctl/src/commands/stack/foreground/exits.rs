@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use swarm_proto::v1;
-use swarm_proto::v1::TaskState;
 use swarm_proto::v1::dependency::Condition;
+use swarm_proto::v1::{self, TaskState};
 
-use crate::commands::task::has_ended;
 use crate::progress::unhealthy_reason;
+use crate::services::has_ended;
 
 /// The exit of a container that was not stopped deliberately.
 #[derive(Debug, Clone)]

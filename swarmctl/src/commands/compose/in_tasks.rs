@@ -1,0 +1,103 @@
+//! `compose exec|cp|top|port`: the commands that need running tasks.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::process::ExitCode;
+
+use swarm_model::PortMode;
+
+use super::deployed::{DeployedServices, running_tasks, task_name};
+use crate::cli::{ComposeCopyArgs, ComposePortArgs, CopyArgs, ExecArgs, ProjectArgs};
+use crate::client::Client;
+use crate::commands::exec::{self, stats};
+use crate::commands::{cp, for_each_name, node};
+use crate::failure::{Failure, Result};
+use crate::output::Format;
+use crate::{published_ports, services};
+
+pub async fn exec(
+    client: &Client,
+    project: &ProjectArgs,
+    index: Option<u32>,
+    args: ExecArgs,
+) -> Result<ExitCode> {
+    let task = running_tasks(client, project, &args.task, index).await?.remove(0);
+    let tty = !args.no_tty && exec::is_on_terminal();
+    exec::exec(client, ExecArgs { task: task.id, interactive: true, tty, ..args }).await
+}
+
+/// Runs `compose cp`. As in Compose, it copies from the first replica, or to all replicas.
+pub async fn copy(client: &Client, project: &ProjectArgs, args: ComposeCopyArgs) -> Result<()> {
+    let CopyArgs { source, target, archive, follow_link } = args.copy;
+    let copy = async |source: &str, target: &str| {
+        let (source, target) = (source.to_owned(), target.to_owned());
+        cp::run(client, CopyArgs { source, target, archive, follow_link }).await.map(drop)
+    };
+    match (cp::split_task_path(&source), cp::split_task_path(&target)) {
+        (Some((service, path)), None) => {
+            let task = running_tasks(client, project, service, args.index).await?.remove(0);
+            copy(&format!("{}:{path}", task.id), &target).await
+        }
+        (None, Some((service, path))) => {
+            let tasks = running_tasks(client, project, service, args.index).await?;
+            if source == "-" && tasks.len() > 1 {
+                return Err(Failure::usage(format!("cannot copy stdin to several replicas of {service}"))
+                    .hint("select one replica with --index N"));
+            }
+            let targets: Vec<_> = tasks.iter().map(|task| format!("{}:{path}", task.id)).collect();
+            for_each_name(&targets, async |target| copy(&source, target).await).await
+        }
+        (Some(_), Some(_)) | (None, None) => {
+            Err(Failure::usage("either the source or the destination must be SERVICE:PATH, but not both")
+                .hint("swarmctl compose cp web:/etc/hosts ./hosts"))
+        }
+    }
+}
+
+pub async fn top(client: &Client, project: &ProjectArgs, services: &[String]) -> Result<()> {
+    let mut tasks = DeployedServices::find(client, project, services).await?.tasks(client).await?;
+    tasks.retain(|it| {
+        services::has_container(it) && !it.status.iter().filter_map(|it| it.restarts).any(|it| it.is_waiting)
+    });
+    tasks.sort_by(|one, other| (&one.service_name, one.slot).cmp(&(&other.service_name, other.slot)));
+    let ids: Vec<String> = tasks.iter().map(|task| task.id.clone()).collect();
+    let mut names = tasks.iter().map(task_name);
+    for_each_name(&ids, async |id| {
+        println!("{}", names.next().unwrap_or_default());
+        stats::top(client, id.to_owned(), &Format::Table).await?;
+        println!();
+        Ok(())
+    })
+    .await
+}
+
+/// Prints `ADDRESS:PORT`. The address is 0.0.0.0 for a port that every node publishes at all its addresses.
+pub async fn port(client: &Client, project: &ProjectArgs, args: &ComposePortArgs) -> Result<()> {
+    let ComposePortArgs { service, port: target, index, protocol } = args;
+    let task = running_tasks(client, project, service, *index).await?.remove(0);
+    let mut service_ports = services::get(client, &task.service_id).await?.ports;
+    // The task has the numbers of its host-mode ports, which can differ between tasks.
+    let is_host = |port: &swarm_proto::v1::PortSpec| port.mode() == swarm_proto::v1::port_spec::Mode::Host;
+    service_ports.retain(|port| !is_host(port));
+    service_ports.extend(task.ports.iter().filter(|port| is_host(port)).cloned());
+    let ports = published_ports::from_wire(&service_ports);
+    let found = ports.iter().find_map(|port| {
+        let is_match = port.target == *target && port.protocol.to_string().eq_ignore_ascii_case(protocol);
+        Some((port, port.published.filter(|_| is_match)?))
+    });
+    let Some((port, published)) = found else {
+        let failure = Failure::failed(format!("service {service} does not publish port {target}/{protocol}"));
+        return Err(match published_ports::list(&service_ports) {
+            all if all.is_empty() => failure,
+            all => failure.cause(format!("its published ports are {all}")),
+        });
+    };
+    let address = match (port.host_ips.first(), port.mode) {
+        (Some(address), _) => Some(*address),
+        (None, PortMode::Host) => {
+            node::get(client, &task.node_id).await?.engine.and_then(|engine| engine.data_address.parse().ok())
+        }
+        (None, PortMode::Ingress) => None,
+    };
+    println!("{}", SocketAddr::new(address.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), published));
+    Ok(())
+}

@@ -1,0 +1,140 @@
+//! `stack rm` and `down`. For `down`, a missing stack is not an error, and `-v` still deletes its volumes.
+
+use swarm_compose::Project;
+use swarm_model::Stack;
+use swarm_proto::{SCOPED_TRAILER, v1};
+
+use crate::cli::{DownArgs, ProjectArgs, WaitArgs};
+use crate::client::Client;
+use crate::commands::volume::trash::Removal;
+use crate::deploy::{progress, project, seed_volumes};
+use crate::failure::{Failure, Result};
+use crate::task_stream::undo::undo_options;
+
+pub async fn down(client: &Client, name: &str, args: &DownArgs) -> Result<()> {
+    let stack = match client.stacks().get(v1::GetStackRequest { name: name.to_owned() }).await {
+        Err(status) if status.code() == tonic::Code::NotFound => {
+            // The stack may be running, although the caller cannot see it.
+            if status.metadata().contains_key(SCOPED_TRAILER) {
+                let denied = tonic::Status::permission_denied(format!("stack {name} is outside your scope"));
+                return Err(
+                    Failure::from(denied).hint("check the name, or ask an admin to add it with --stack")
+                );
+            }
+            None
+        }
+        found => Some(found?.into_inner()),
+    };
+    // Once a stack's removal has started, the managers no longer list its volumes, so delete them by label.
+    let was_removed = stack.as_ref().is_none_or(|stack| stack.state() == v1::stack::State::Removing);
+    // The managers delete a preview's volumes. Any that outlive the stack belong to an ordinary stack of that name.
+    let by_label = args.volumes && was_removed && args.project.preview.is_none();
+    let volumes = if by_label { delete_volumes(client, name, args).await? } else { Vec::new() };
+    match stack {
+        Some(stack) => match remove_stack(client, stack, args.volumes, args.purge, &args.wait).await {
+            // Ignore the error if a removal that was already in progress has finished meanwhile.
+            Err(_) if was_removed && !exists(client, name).await? => {}
+            removed => removed?,
+        },
+        None if args.wait.quiet => {}
+        None => eprintln!("stack {name} is not deployed"),
+    }
+    Removal { volumes, purge: args.purge, quiet: args.wait.quiet, detach: args.wait.detach }
+        .report(client)
+        .await?;
+    print_kept_volumes(client, name, &args.wait).await
+}
+
+async fn exists(client: &Client, name: &str) -> Result<bool> {
+    let stacks = client.stacks().list(v1::ListStacksRequest {}).await?.into_inner().stacks;
+    Ok(stacks.iter().any(|stack| stack.name == name))
+}
+
+async fn volumes_of(client: &Client, stack: &str) -> Result<Vec<v1::Volume>> {
+    let mut volumes = client.volumes().list(v1::ListVolumesRequest {}).await?.into_inner().volumes;
+    volumes.retain(|volume| volume.labels.get(Stack::LABEL).is_some_and(|owner| owner == stack));
+    Ok(volumes)
+}
+
+/// Deletes the stack's anonymous and declared volumes, but not external ones or copies of project paths.
+async fn delete_volumes(client: &Client, stack: &str, args: &DownArgs) -> Result<Vec<v1::Volume>> {
+    let mut volumes = volumes_of(client, stack).await?;
+    volumes.retain(|volume| !volume.labels.contains_key(Stack::PATH_LABEL));
+    if !volumes.is_empty() && has_compose_files(&args.project)? {
+        let project = project::open(&args.project)?;
+        volumes.retain(|it| {
+            it.labels.contains_key(Stack::ANONYMOUS_LABEL) || declares_volume(&project, &it.name)
+        });
+    }
+    for volume in volumes.iter().filter(|it| !it.removed) {
+        client
+            .volumes()
+            .remove(v1::RemoveVolumeRequest { name: volume.name.clone(), undo: undo_options(args.purge) })
+            .await?;
+        if !args.wait.quiet {
+            eprintln!("deleted volume {}", volume.name);
+        }
+    }
+    Ok(volumes)
+}
+
+fn declares_volume(project: &Project, volume: &str) -> bool {
+    project.entries("volumes").any(|(_, node)| node.text_of("name") == volume && !node.is_true("external"))
+}
+
+/// Whether Compose files should be read. With `-p`, `down` also works without them.
+fn has_compose_files(args: &ProjectArgs) -> Result<bool> {
+    if args.project_name.is_none() || !args.file.is_empty() || std::env::var_os("COMPOSE_FILE").is_some() {
+        return Ok(true);
+    }
+    let start = std::env::current_dir()?.join(args.project_directory.as_deref().unwrap_or_default());
+    let names = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
+    Ok(start.ancestors().any(|directory| names.iter().any(|name| directory.join(name).exists())))
+}
+
+pub async fn remove(client: &Client, name: &str, volumes: bool, purge: bool, wait: &WaitArgs) -> Result<()> {
+    let stack = client.stacks().get(v1::GetStackRequest { name: name.to_owned() }).await?.into_inner();
+    remove_stack(client, stack, volumes, purge, wait).await?;
+    print_kept_volumes(client, name, wait).await
+}
+
+async fn remove_stack(
+    client: &Client,
+    stack: v1::Stack,
+    volumes: bool,
+    purge: bool,
+    wait: &WaitArgs,
+) -> Result<()> {
+    let name = stack.name.clone();
+    let all = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
+    let is_in_stack =
+        |service: &v1::Service| service.spec.as_ref().is_some_and(|spec| stack.services.contains(&spec.name));
+    let services = all.into_iter().filter(is_in_stack).collect();
+    let request = v1::RemoveStackRequest { name: name.clone(), volumes, undo: undo_options(purge) };
+    let mut before = seed_volumes::list_volumes(client).await?;
+    let changes = client.stacks().remove(request).await?.into_inner().changes;
+    let volumes =
+        changes.iter().filter(|it| it.kind == "volume").filter_map(|it| before.remove(&it.name)).collect();
+    let removal =
+        Removal { volumes, purge: purge || stack.preview.is_some(), quiet: wait.quiet, detach: wait.detach };
+    if !wait.detach {
+        progress::await_removal(client, stack, services, wait).await?;
+    }
+    println!("{name}");
+    removal.report(client).await
+}
+
+async fn print_kept_volumes(client: &Client, name: &str, wait: &WaitArgs) -> Result<()> {
+    let kept = client.volumes().list(v1::ListVolumesRequest {}).await?.into_inner().volumes;
+    let is_kept = |volume: &&v1::Volume| {
+        volume.labels.get(swarm_model::Stack::LABEL).is_some_and(|stack| stack == name)
+            && !volume.removed
+            && volume.directory.is_none()
+    };
+    let kept: Vec<&str> = kept.iter().filter(is_kept).map(|volume| volume.name.as_str()).collect();
+    if !kept.is_empty() && !wait.quiet {
+        let (list, arguments) = (kept.join(", "), kept.join(" "));
+        eprintln!("volumes kept: {list}   to delete them: swarmctl volume rm {arguments}");
+    }
+    Ok(())
+}

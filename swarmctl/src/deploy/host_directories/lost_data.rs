@@ -1,0 +1,218 @@
+//! Detects that a host path that held data is missing or has been replaced by another path.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+use std::{fs, io};
+
+use swarm_compose::cluster::ProjectPath;
+use swarm_proto::v1;
+
+use crate::client::Client;
+use crate::deploy::directory_stats::{DirectoryStats, content_digest};
+use crate::failure::{Failure, Result};
+use crate::services::list_for_service;
+
+/// A volume label: the mount point of the file system on which the volume's host path was created.
+pub const MOUNT_POINT_LABEL: &str = "swarm.path.mount-point";
+
+/// The mount point of the file system that has the path, or its nearest existing ancestor.
+pub fn mount_point(path: &Path) -> Option<PathBuf> {
+    let real = path.ancestors().find_map(|path| fs::canonicalize(path).ok())?;
+    let device = |path: &Path| fs::metadata(path).ok().map(|found| found.dev());
+    real.ancestors().take_while(|ancestor| device(ancestor) == device(&real)).last().map(Path::to_owned)
+}
+
+/// Checks a missing directory that backs `volume`.
+///
+/// Deleting the directory while nothing runs is allowed, because Compose users reset their data that way.
+pub fn check_missing_directory(
+    source: &str,
+    path: &ProjectPath,
+    volume: &v1::Volume,
+    is_running: bool,
+) -> Result<()> {
+    let is_unmounted = |disk: &&String| {
+        let nearest = Path::new(source).ancestors().find_map(|path| fs::canonicalize(path).ok());
+        nearest.is_some_and(|it| it.starts_with(disk))
+            && mount_point(Path::new(disk)).is_some_and(|it| it != Path::new(disk))
+    };
+    let (cause, fix) = match volume.labels.get(MOUNT_POINT_LABEL).filter(is_unmounted) {
+        Some(disk) => {
+            (format!("it was on the file system at {disk}, which is not mounted"), "mount that file system")
+        }
+        None if is_running && path.is_written => {
+            ("it was moved or deleted while a running service used it".to_owned(), "move it back")
+        }
+        None => {
+            eprintln!(
+                "warning: {} no longer exists, so the services start with an empty directory there",
+                path.display_path
+            );
+            return Ok(());
+        }
+    };
+    let quoted = shlex::try_quote(source).unwrap_or_default();
+    Err(Failure::failed(format!("cannot deploy: the data directory {source} is missing")).cause(cause).hint(
+        format!("{fix}; to start with an empty directory: mkdir -p {quoted} && swarmctl up --force-recreate"),
+    ))
+}
+
+/// Whether a read-only directory was recreated, e.g. by a build, after a running task had mounted it. A writable
+/// directory gets only a warning, because the task may still have its data.
+pub async fn needs_remount(
+    client: &Client,
+    source: &str,
+    path: &ProjectPath,
+    volume: Option<&v1::Volume>,
+) -> Result<bool> {
+    let time = |micros| SystemTime::UNIX_EPOCH + Duration::from_micros(micros);
+    let created = fs::metadata(source).ok().filter(fs::Metadata::is_dir).and_then(|it| it.created().ok());
+    let Some(volume) = volume.filter(|it| created > Some(time(it.directory_since))) else { return Ok(false) };
+    let is_older = |it: &v1::TaskStatus| it.state() == v1::TaskState::Running && Some(time(it.at)) < created;
+    for service in client.services().list(v1::ListServicesRequest {}).await?.into_inner().services {
+        let Some(name) = service.spec.as_ref().map(|it| &it.name).filter(|it| volume.services.contains(it))
+        else {
+            continue;
+        };
+        let tasks = list_for_service(client, &service).await?;
+        if tasks.iter().any(|it| it.node_id == volume.owner_id && it.status.as_ref().is_some_and(is_older)) {
+            if !path.is_written {
+                return Ok(true);
+            }
+            eprintln!(
+                "warning: {source} was replaced after {name} started; to use it: swarmctl restart {name}"
+            );
+        }
+    }
+    Ok(false)
+}
+
+/// Whether the path is missing, or is a directory that contains only placeholder files such as `.gitkeep`.
+pub fn is_placeholder(path: &str) -> bool {
+    let is_marker = |entry: io::Result<fs::DirEntry>| {
+        entry.is_ok_and(|entry| {
+            [".gitkeep", ".keep", ".gitignore"].iter().any(|name| entry.file_name() == *name)
+        })
+    };
+    fs::read_dir(path)
+        .map_or_else(|error| error.kind() == io::ErrorKind::NotFound, |mut entries| entries.all(is_marker))
+}
+
+/// Fails if the project is deployed from a new directory while the path's data is still in the `old` one, which
+/// services have mounted `since` that time.
+pub fn check_path_change(
+    source: &str,
+    path: &ProjectPath,
+    (old, since): (&str, SystemTime),
+    is_forced: bool,
+) -> Result<()> {
+    let identity = |path: &str| fs::metadata(path).map(|found| (found.dev(), found.ino()));
+    let holds_data = match identity(old) {
+        Ok(found) if identity(source).is_ok_and(|new| new == found) => false,
+        Ok(_) => !fs::read_dir(old).is_ok_and(|mut entries| entries.next().is_none()),
+        Err(error) => error.kind() != io::ErrorKind::NotFound,
+    };
+    if source == old {
+        return Ok(());
+    }
+    // A text file or a tracked directory is data only if it has changed while it was mounted.
+    let has_writes = || {
+        let [old_digest, digest] = [old, source].map(|it| content_digest(Path::new(it)).ok().flatten());
+        !DirectoryStats::scan(Path::new(old)).is_ok_and(|it| it.last_modified < Some(since))
+            && (digest.is_none() || digest != old_digest)
+    };
+    let is_data = path.is_written && (path.volume.is_some() || has_writes())
+        || is_placeholder(source) && !is_placeholder(old);
+    if holds_data && is_data && !is_forced {
+        return Err(Failure::failed(format!("cannot mount {source}: the data of {} is in {old}", path.display_path))
+            .cause("the stack was last deployed from another directory; nothing was changed")
+            .hint(format!(
+                "run swarmctl stop, move the data here or make {} a symbolic link to it, then run swarmctl up; to use \
+                 {source} as it is: swarmctl up --project-files direct. Add :ro if no service writes to it",
+                path.display_path
+            )));
+    }
+    eprintln!("warning: {} is now mounted from {source} instead of {old}", path.display_path);
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn data() -> ProjectPath {
+        ProjectPath {
+            display_path: "./data".to_owned(),
+            position: swarm_compose::SourcePosition { file: "compose.yaml".into(), line: 1, column: 1 },
+            dedicated_volume: "app.data".to_owned(),
+            volume: Some("app.data".to_owned()),
+            is_written: true,
+            mounts: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn a_missing_directory_is_recreated_only_if_its_disk_is_mounted_and_nothing_runs() {
+        let project = tempfile::tempdir().expect("a directory");
+        let disk = fs::canonicalize(project.path()).expect("it exists");
+        let mounted = mount_point(&disk).expect("every path has one");
+        let source = format!("{}/data", disk.display());
+        for (recorded, is_running, is_accepted) in
+            [(&mounted, false, true), (&mounted, true, false), (&disk, false, false)]
+        {
+            let labels = [(MOUNT_POINT_LABEL.to_owned(), recorded.display().to_string())].into();
+            let volume = v1::Volume { labels, ..Default::default() };
+            let is_ok = check_missing_directory(&source, &data(), &volume, is_running).is_ok();
+            assert_eq!(is_ok, is_accepted, "{recorded:?}");
+        }
+    }
+
+    #[test]
+    fn another_directory_is_rejected_while_the_old_one_has_data() {
+        let project = tempfile::tempdir().expect("a directory");
+        let path = |name: &str| project.path().join(name).display().to_string();
+        fs::create_dir_all(path("full/rows")).expect("created");
+        fs::create_dir(path("empty")).expect("created");
+        std::os::unix::fs::symlink("full", path("link")).expect("created");
+        for (old, new, is_forced, is_accepted) in [
+            ("full", "empty", false, false),
+            ("full", "missing", false, false),
+            ("full", "empty", true, true),
+            ("full", "link", false, true),
+            ("empty", "full", false, true),
+            ("missing", "full", false, true),
+        ] {
+            let is_ok =
+                check_path_change(&path(new), &data(), (&path(old), SystemTime::UNIX_EPOCH), is_forced)
+                    .is_ok();
+            assert_eq!(is_ok, is_accepted, "{old} {new}");
+        }
+
+        let text = ProjectPath { volume: None, ..data() };
+        fs::write(path("users"), "admin customer").expect("written");
+        for (content, since, is_accepted) in [
+            ("admin", SystemTime::UNIX_EPOCH, false),
+            ("admin customer", SystemTime::UNIX_EPOCH, true),
+            ("admin", SystemTime::now(), true),
+        ] {
+            fs::write(path("checkout"), content).expect("written");
+            assert_eq!(
+                check_path_change(&path("checkout"), &text, (&path("users"), since), false).is_ok(),
+                is_accepted
+            );
+        }
+
+        fs::write(path("empty/.gitkeep"), "").expect("written");
+        fs::create_dir_all(path("newer/rows")).expect("created");
+        let read_only = ProjectPath { is_written: false, volume: None, ..data() };
+        assert!(
+            check_path_change(&path("empty"), &read_only, (&path("full"), SystemTime::UNIX_EPOCH), false)
+                .is_err()
+        );
+        assert!(
+            check_path_change(&path("newer"), &read_only, (&path("full"), SystemTime::UNIX_EPOCH), false)
+                .is_ok()
+        );
+    }
+}

@@ -1,0 +1,228 @@
+//! Turns a Compose project into a deployment request, and gets the planned changes from a dry run.
+
+use swarm_compose::{Preview, Project, cluster};
+use swarm_proto::v1;
+
+use super::host_directories::fallback::DirectPath;
+use super::host_directories::{self, HostPathActions};
+use super::images::{self, BuildPurpose};
+use super::preview::{self, DataCopy, Reservation};
+use super::project::open_selected;
+use super::seed_volumes::edits::PendingEdits;
+use super::seed_volumes::{self, VolumeSeed, Volumes, Workspace};
+use super::{name_clash, refresh, request, run_mounts, secret_commands, traefik, up_options};
+use crate::cli::{Pull, StackSpecArgs};
+use crate::client::Client;
+use crate::failure::{Failure, Result};
+use crate::older_managers;
+
+/// A deployment request, and the changes that it would make.
+pub struct PreparedDeployment {
+    pub request: v1::DeployStackRequest,
+    /// The deployed stack, or `None` if it does not exist yet.
+    pub current: Option<v1::Stack>,
+    pub changes: Vec<v1::Change>,
+    pub volume_seeds: Vec<VolumeSeed>,
+    pub edits: Vec<PendingEdits>,
+    /// The names of the volumes that hold uploaded project paths, limited to new volumes unless the stack is new.
+    pub new_upload_volumes: Vec<String>,
+    pub direct_paths: Vec<DirectPath>,
+    pub notes: Vec<cluster::Note>,
+    /// The warning about Traefik labels that nothing serves.
+    pub traefik_warning: Option<String>,
+    /// Services whose file sets `update_config.monitor`.
+    pub monitored_services: Vec<String>,
+    pub preview: Option<Preview>,
+    pub data_copy: Option<DataCopy>,
+}
+
+/// A project as a stack whose images are not built yet, and the volumes that the translation assumed.
+struct Translation {
+    project: Project,
+    stack: cluster::Stack,
+    host_paths: HostPathActions,
+    volumes: Volumes,
+}
+
+/// Reads the project, builds its images and gets the planned changes from a dry run on the managers.
+pub async fn prepare(
+    client: &Client,
+    stack_args: &StackSpecArgs,
+    services: &[String],
+    purpose: BuildPurpose<'_>,
+    quiet: bool,
+) -> Result<PreparedDeployment> {
+    let project = open_for_deployment(client, stack_args, services).await?;
+    let current_preview = preview::check(client, &project).await?;
+    let mut volumes = seed_volumes::list_volumes(client).await?;
+    let (mut stack, host_paths) =
+        host_directories::translate(client, &project, &mut volumes, stack_args).await?;
+    add_origin_labels(&mut stack, &name_clash::check_origin(client, &project, &volumes).await?);
+    run_mounts::check(client, &stack_args.project.run_mounts, &project, &stack, &volumes).await?;
+    seed_volumes::check_external(&stack, &volumes)?;
+    seed_volumes::check_hidden_data(client, &stack, &volumes).await?;
+    seed_volumes::label_empty_volumes(&mut stack, &volumes);
+    refresh::record_sources(client, &project, &mut stack).await?;
+    seed_volumes::check_still_uploadable(client, &stack, &volumes).await?;
+    request::scale(&mut stack, &stack_args.scale)?;
+    stack.apply_container_defaults();
+    up_options::apply(client, stack_args, &project, &mut stack).await?;
+    older_managers::adapt_stack(client, &mut stack).await?;
+    let reservation = match purpose {
+        BuildPurpose::Plan(_) => Reservation::default(),
+        BuildPurpose::Deployment | BuildPurpose::Store => {
+            let source = stack_args.preview.copy_data_from.as_deref();
+            Reservation::new(client, &project, current_preview, source).await?
+        }
+    };
+    let translation = Translation { project, stack, host_paths, volumes };
+    let copy_source = reservation.copy_source.as_deref();
+    let prepared =
+        build_and_plan(client, stack_args, services, translation, copy_source, purpose, quiet).await;
+    if prepared.is_err() {
+        reservation.cancel(client).await;
+    }
+    prepared
+}
+
+async fn build_and_plan(
+    client: &Client,
+    stack_args: &StackSpecArgs,
+    services: &[String],
+    Translation { project, mut stack, host_paths, volumes }: Translation,
+    copy_source: Option<&str>,
+    purpose: BuildPurpose<'_>,
+    quiet: bool,
+) -> Result<PreparedDeployment> {
+    if let Some(source) = copy_source.filter(|_| !services.is_empty()) {
+        return Err(Failure::usage(format!("cannot copy the data of stack {source} for only some services"))
+            .hint("deploy the whole preview first"));
+    }
+    let is_deployment = matches!(purpose, BuildPurpose::Deployment);
+    if !stack_args.images.no_build {
+        images::build(client, &mut stack, purpose, quiet).await?;
+    }
+    if stack_args.force_recreate {
+        force_recreate(client, &mut stack, services).await?;
+    }
+    if !host_paths.remounted_services.is_empty() {
+        force_recreate(client, &mut stack, &host_paths.remounted_services).await?;
+    }
+    let mut request = dry_run_request(stack_args, services, &project, &mut stack);
+    let response =
+        request::dry_run(client, &mut stack, &mut request, stack_args.images.pull, &volumes).await?;
+    if is_deployment && project.preview.is_some() {
+        preview::check_not_removed(&project.project_name, response.stack.as_ref())?;
+    }
+    response.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    // The version makes the deployment fail if the stack has changed since the dry run.
+    request.version = response.stack.as_ref().and_then(|stack| stack.meta).map_or(0, |meta| meta.version);
+    let spec = request.spec.as_ref().expect("it was just put there");
+    let workspace = Workspace::new(&project, stack_args.merge_local_files);
+    let mut volume_seeds =
+        seed_volumes::find_volume_seeds(client, &workspace, &stack, spec, &volumes).await?;
+    let edits = seed_volumes::find_local_changes(client, &workspace, &stack, &volumes, &volume_seeds).await?;
+    let data_copy = match copy_source {
+        Some(source) => Some(DataCopy::plan(client, source, &stack, spec, &volumes).await?),
+        None => None,
+    };
+    volume_seeds.retain(|seed| data_copy.as_ref().is_none_or(|it| !it.reads(&seed.volume.name, &seed.path)));
+    let uploads = seed_volumes::uploaded_volumes(&stack, &volumes).into_iter().map(|(name, _)| name.clone());
+    let new_upload_volumes =
+        uploads.filter(|name| response.stack.is_none() || !volumes.contains_key(name)).collect();
+    if is_deployment {
+        host_paths.create_missing()?;
+    }
+    Ok(PreparedDeployment {
+        request,
+        current: response.stack,
+        changes: response.changes,
+        volume_seeds,
+        edits,
+        new_upload_volumes,
+        direct_paths: host_paths.direct_paths,
+        monitored_services: monitored_services(&project, &stack),
+        traefik_warning: traefik::unserved_labels_warning(client, &project, &stack).await?,
+        notes: stack.notes,
+        preview: project.preview,
+        data_copy,
+    })
+}
+
+/// Returns a request whose spec has no objects yet.
+fn dry_run_request(
+    stack_args: &StackSpecArgs,
+    services: &[String],
+    project: &Project,
+    stack: &mut cluster::Stack,
+) -> v1::DeployStackRequest {
+    let preview = project.preview.as_ref().map(|preview| preview::wire_spec(preview, preview.ttl));
+    v1::DeployStackRequest {
+        spec: Some(v1::StackSpec { name: project.project_name.clone(), preview, ..Default::default() }),
+        dry_run: true,
+        // Deploying only some services must not remove the others.
+        keep_removed: !stack_args.remove_orphans || !services.is_empty(),
+        keep: std::mem::take(&mut stack.inactive_services),
+        keep_failed: false,
+        version: 0,
+        ask_registries: stack_args.images.pull == Pull::Always,
+        list_image_volumes: false,
+        knows_format: swarm_model::STATE_FORMAT,
+        unmount_volumes: stack_args.unmount_volume.clone(),
+    }
+}
+
+fn monitored_services(project: &Project, stack: &cluster::Stack) -> Vec<String> {
+    let monitor = |name: &str| {
+        project.application.get("services")?.get(name)?.get("deploy")?.get("update_config")?.get("monitor")
+    };
+    // A preview is ready when it serves. The managers monitor its tasks anyway.
+    let members =
+        stack.services.iter().filter(|(name, _)| monitor(name).is_some() && project.preview.is_none());
+    members.map(|(_, member)| member.spec.name.clone()).collect()
+}
+
+/// Labels all services and volumes with the host and Compose file that the stack was deployed from.
+fn add_origin_labels(stack: &mut cluster::Stack, origin: &str) {
+    let service_labels = stack.services.values_mut().map(|member| &mut member.spec.labels);
+    for labels in service_labels.chain(stack.volumes.values_mut().map(|volume| &mut volume.labels)) {
+        labels.insert(swarm_model::Stack::ORIGIN_LABEL.to_owned(), origin.to_owned());
+    }
+}
+
+/// Forces the replacement of all tasks of `services`.
+///
+/// An empty list selects all services except scheduled jobs, which a forced update would run immediately.
+async fn force_recreate(client: &Client, stack: &mut cluster::Stack, services: &[String]) -> Result<()> {
+    let all = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
+    let specs: Vec<_> = all.into_iter().filter_map(|service| service.spec).collect();
+    let is_selected = |name: &String, member: &cluster::StackService| match services {
+        [] => member.spec.schedule.is_none(),
+        named => named.contains(member.pre_start_of.as_ref().unwrap_or(name)),
+    };
+    for (_, member) in stack.services.iter_mut().filter(|(name, member)| is_selected(name, member)) {
+        let current = specs.iter().find(|spec| spec.name == member.spec.name);
+        let forced = current.and_then(|spec| spec.task.as_ref()).map_or(0, |task| task.force_update);
+        member.spec.task.force_update = forced + 1;
+    }
+    Ok(())
+}
+
+/// Loads the selected services of the project, and creates the undeclared volumes that `compose run -v` names.
+async fn open_for_deployment(
+    client: &Client,
+    stack_args: &StackSpecArgs,
+    services: &[String],
+) -> Result<swarm_compose::Project> {
+    let mut project = open_selected(&preview::project_args(client, stack_args).await?, services)?;
+    if stack_args.up.no_deps {
+        project.skip_dependencies(services);
+    }
+    secret_commands::check_deployed(client, &project, &stack_args.secrets).await?;
+    secret_commands::run(&mut project, &stack_args.secrets).await?;
+    // A preview declares these volumes as its own.
+    if project.preview.is_none() {
+        run_mounts::create_missing_volumes(client, &project).await?;
+    }
+    Ok(project)
+}

@@ -1,0 +1,424 @@
+//! Follows a deployment until all its tasks run, then prints its addresses and the command that undoes it.
+
+use std::time::{Duration, Instant};
+
+use swarm_model::{PortMode, PortRange, Protocol};
+use swarm_proto::v1;
+use swarm_proto::v1::stack::State;
+use swarm_proto::v1::stack::revision::Outcome;
+use tonic::Code as Status;
+
+use super::change_text::short_name;
+use super::{failure_logs, preview};
+use crate::cli::WaitArgs;
+use crate::client::Client;
+use crate::failure::{Failure, FailureCode, Result};
+use crate::progress::{
+    Goal, ProgressWatcher, WaitSubject, check_running, describe_closed_port, unhealthy_reason,
+    warn_of_port_conflicts, warn_of_waived_ports,
+};
+use crate::route_auth::require_auth_services;
+use crate::route_urls::RouteUrls;
+use crate::routes::is_server;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long an agent may take to notice that a task's closed port is open again, e.g. after a sidecar update.
+const PORT_RESCAN_TIME: Duration = Duration::from_secs(7);
+/// Well-known ports of protocols other than HTTP, which are printed without a URL scheme.
+const NON_HTTP_PORTS: [u16; 12] = [21, 22, 25, 53, 1883, 3306, 5432, 5672, 6379, 9092, 11211, 27017];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FollowUntil {
+    /// Waits until all tasks have run briefly, while the managers keep monitoring them.
+    ///
+    /// After any task restart, this behaves like `MonitoringDone`.
+    Settled,
+    /// Waits until the managers report the deployment's result.
+    MonitoringDone,
+}
+
+pub struct Rollout<'a> {
+    pub changes: &'a [v1::Change],
+    /// Whether the previous deployment had not finished, so that its services are awaited too.
+    pub supersedes_previous: bool,
+    pub until: FollowUntil,
+}
+
+pub async fn follow(
+    client: &Client,
+    stack: v1::Stack,
+    requested: &[v1::ServiceSpec],
+    rollout: &Rollout<'_>,
+    started: Instant,
+    wait: &WaitArgs,
+) -> Result<()> {
+    let name = stack.name.clone();
+    if wait.detach {
+        eprintln!("{name} is being deployed   next: swarmctl stack ps {name}");
+        return Ok(());
+    }
+    let Some(stack) = await_rollout(client, stack, rollout, wait).await? else {
+        eprintln!(
+            "the deployment of {name} is not finished and continues in the cluster   next: swarmctl stack ps {name}"
+        );
+        return Ok(());
+    };
+    let services = services_of(client, &stack).await?;
+    check_health(client, &stack, &services).await?;
+    let is_unchanged = |service: &&v1::Service| {
+        let name = service.spec.as_ref().map_or("", |spec| &spec.name);
+        requested.iter().any(|it| it.name == name) && rollout.changes.iter().all(|it| it.name != name)
+    };
+    // The rollout counts exit code 0 as success. For a server it is an outage, so check that its tasks still run.
+    let checked = services.iter().filter(|service| is_unchanged(service) || is_server(service));
+    check_running(client, &checked.cloned().collect::<Vec<_>>(), wait).await?;
+    require_auth_services(client, &services).await?;
+    warn_of_port_conflicts(client, &services).await?;
+    if stack.preview.is_some() {
+        return preview::report_serving(client, &stack, &services, started, wait).await;
+    }
+    let urls = RouteUrls::check(client, &services).await?;
+    if rollout.until == FollowUntil::MonitoringDone && !requested.is_empty() {
+        urls.require_supplied_certificates(&name)?;
+    }
+    if wait.quiet {
+        return Ok(());
+    }
+    show_addresses(client, &stack, &services, &urls).await?;
+    let (count, seconds) = (stack.services.len(), started.elapsed().as_secs_f64());
+    let services = if count == 1 { "1 service".to_owned() } else { format!("{count} services") };
+    if rollout.changes.is_empty() {
+        eprintln!("{name} is up to date: {services}   {seconds:.1} s");
+        return Ok(());
+    }
+    let mut earlier = stack.revisions.iter().filter(|it| it.number < stack.revision);
+    let undo = if earlier.any(|it| !matches!(it.outcome(), Outcome::Failed | Outcome::SupersededDuringCanary))
+    {
+        format!("swarmctl stack rollback {name}")
+    } else {
+        format!("swarmctl stack rm {name}")
+    };
+    eprintln!("{name} is running: {services}   {seconds:.1} s   undo: {undo}");
+    if stack.state() == State::Deploying {
+        eprintln!("the new tasks are still monitored for failures; check the result with: swarmctl stack ls");
+    }
+    Ok(())
+}
+
+/// Waits for the rollout, if there is one. Returns `None` if a canary update waits for traffic or an operator.
+pub async fn await_rollout(
+    client: &Client,
+    stack: v1::Stack,
+    rollout: &Rollout<'_>,
+    wait: &WaitArgs,
+) -> Result<Option<v1::Stack>> {
+    let is_finished = matches!(stack.state(), State::Done | State::RolledBack);
+    if is_finished && rollout.changes.is_empty() {
+        Ok(Some(stack))
+    } else {
+        watch_rollout(client, stack, rollout, wait).await
+    }
+}
+
+async fn services_of(client: &Client, stack: &v1::Stack) -> Result<Vec<v1::Service>> {
+    let response = client.retry(|| async { client.services().list(v1::ListServicesRequest {}).await });
+    let mut services = response.await?.into_inner().services;
+    services.retain(|it| it.spec.as_ref().is_some_and(|spec| stack.services.contains(&spec.name)));
+    Ok(services)
+}
+
+/// Fails if a task is unhealthy and will not be replaced, or if a service has closed a port. The managers count such a task as running.
+async fn check_health(client: &Client, stack: &v1::Stack, services: &[v1::Service]) -> Result<()> {
+    let keeps_unhealthy = |service: &v1::Service| {
+        let container = service.spec.as_ref().and_then(|spec| spec.task.as_ref()?.container.as_ref());
+        container.is_some_and(|container| container.keep_unhealthy)
+    };
+    let has_routes = |service: &v1::Service| service.spec.as_ref().is_some_and(|it| !it.routes.is_empty());
+    for service in services.iter().filter(|it| keeps_unhealthy(it) || has_routes(it) || !it.ports.is_empty())
+    {
+        let mut tasks = tasks_of(client, service).await?;
+        let started = Instant::now();
+        while describe_closed_port(&tasks).is_some() && started.elapsed() < PORT_RESCAN_TIME {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            tasks = tasks_of(client, service).await?;
+        }
+        warn_of_waived_ports(&tasks);
+        let unhealthy = tasks.iter().find_map(unhealthy_reason).filter(|_| keeps_unhealthy(service));
+        if let Some(reason) = unhealthy.or_else(|| describe_closed_port(&tasks)) {
+            let name = &stack.name;
+            let failure = Failure::failed(format!("{name} is deployed but not healthy")).cause(reason);
+            return Err(failure.hint(format!("swarmctl stack logs {name}")));
+        }
+    }
+    Ok(())
+}
+
+async fn tasks_of(client: &Client, service: &v1::Service) -> Result<Vec<v1::Task>> {
+    let response = client.retry(|| {
+        let request = v1::ListTasksRequest { service_id: service.id.clone(), ..Default::default() };
+        let mut tasks = client.tasks();
+        async move { tasks.list(request).await }
+    });
+    Ok(response.await?.into_inner().tasks)
+}
+
+/// Returns the services whose tasks the deployment waits for.
+async fn awaited_services(
+    client: &Client,
+    stack: &v1::Stack,
+    rollout: &Rollout<'_>,
+) -> Result<Vec<v1::Service>> {
+    let is_changed = |service: &&String| {
+        rollout.changes.iter().any(|change| change.kind == "service" && change.name == **service)
+    };
+    let mut shown: Vec<&String> = stack.services.iter().filter(is_changed).collect();
+    if shown.is_empty() || rollout.supersedes_previous {
+        // An earlier deployment is still in progress, so wait for all of the stack's services.
+        shown = stack.services.iter().collect();
+    }
+    let mut services = Vec::new();
+    for name in shown {
+        match client.services().get(v1::GetServiceRequest { service: name.clone() }).await {
+            Ok(service) => services.push(service.into_inner()),
+            Err(status) if status.code() == Status::NotFound => {}
+            Err(status) => return Err(status.into()),
+        }
+    }
+    // The managers also wait for an earlier canary update of a service that this deployment does not change.
+    for service in services_of(client, stack).await? {
+        let has_canary = service.update.as_ref().is_some_and(|update| update.canary.is_some());
+        if has_canary && services.iter().all(|it| it.id != service.id) {
+            services.push(service);
+        }
+    }
+    // Scheduled jobs are not awaited.
+    services.retain(|service| service.spec.as_ref().is_some_and(|spec| spec.schedule.is_none()));
+    Ok(services)
+}
+
+/// Waits until the managers report the rollout's result or, with `Settled`, until all tasks have run briefly.
+async fn watch_rollout(
+    client: &Client,
+    mut stack: v1::Stack,
+    rollout: &Rollout<'_>,
+    wait: &WaitArgs,
+) -> Result<Option<v1::Stack>> {
+    let name = stack.name.clone();
+    let services = awaited_services(client, &stack, rollout).await?;
+    // With canary updates, wait for the full result: a later canary can roll back only to a finished deployment.
+    let has_canary = services.iter().any(|it| it.spec.as_ref().is_some_and(|spec| spec.canary.is_some()));
+    let until = if has_canary { FollowUntil::MonitoringDone } else { rollout.until };
+    let subject = WaitSubject { name: name.clone(), details_command: format!("swarmctl stack ps {name}") };
+    let mut watcher = ProgressWatcher::start(client, services, Goal::Updated, subject, wait).await?;
+    let mut last_poll = Instant::now();
+    let (started_at, mut log_tail) = (stack.meta.unwrap_or_default().updated_at, None);
+    let (own, mut has_settled, mut is_held) = (stack.clone(), false, false);
+    loop {
+        check_not_superseded(&own, &stack)?;
+        // The logs are fetched early, because a rollback may remove the service and its logs.
+        if log_tail.is_none()
+            && matches!(stack.state(), State::RollingBack | State::RolledBack | State::Failed)
+        {
+            log_tail = Some(failure_logs::last_log_lines(client, &stack, started_at).await);
+        }
+        let cause = || format!("{}{}", stack.message, log_tail.as_deref().unwrap_or_default());
+        match stack.state() {
+            State::Deploying if has_settled => break,
+            State::Deploying if is_held => {
+                watcher.finish();
+                return Ok(None);
+            }
+            State::Done => break,
+            State::Deploying | State::RollingBack => {
+                if let Some(reason) = watcher.unhealthy_task() {
+                    let what = format!(
+                        "stack {name} is not healthy; its deployment continues if the failing health check passes later"
+                    );
+                    return Err(Failure::failed(what)
+                        .cause(reason)
+                        .hint(format!("swarmctl stack logs {name}")));
+                }
+            }
+            State::Failed => {
+                let failure = Failure::failed(format!("deployment of stack {name} failed")).cause(cause());
+                return Err(
+                    failure.hint(format!("swarmctl explain stack {name}   or: swarmctl stack logs {name}"))
+                );
+            }
+            State::RolledBack => {
+                let what = format!("stack {name} failed to deploy and was rolled back");
+                let failure = Failure::new(FailureCode::RolledBack, what).cause(cause());
+                return Err(
+                    failure.hint(format!("swarmctl stack logs {name}   or: swarmctl stack ps {name}"))
+                );
+            }
+            State::Removing => {
+                return Err(Failure::failed(format!("stack {name} was removed during this deployment")));
+            }
+        }
+        has_settled = false;
+        while !has_settled && last_poll.elapsed() < POLL_INTERVAL {
+            watcher.next().await?;
+            has_settled = until == FollowUntil::Settled
+                && stack.state() == State::Deploying
+                && watcher.has_settled()
+                && !watcher.has_rolled_back(started_at);
+        }
+        is_held = watcher.is_canary_waiting() && !watcher.has_rolled_back(started_at);
+        last_poll = Instant::now();
+        stack = get(client, &name).await?;
+    }
+    watcher.finish();
+    Ok(Some(stack))
+}
+
+/// Fails if another deployment has replaced `own`, the one being followed. Its automatic rollback does not count.
+fn check_not_superseded(own: &v1::Stack, current: &v1::Stack) -> Result<()> {
+    let name = &own.name;
+    let created = |stack: &v1::Stack| stack.meta.map(|meta| meta.created_at);
+    if created(own) != created(current) {
+        return Err(Failure::failed(format!(
+            "stack {name} was removed and recreated during this deployment"
+        )));
+    }
+    let is_rollback = current.revision == own.revision + 1
+        && matches!(current.state(), State::RollingBack | State::RolledBack | State::Failed);
+    if current.revision == own.revision || is_rollback {
+        return Ok(());
+    }
+    let by = current.revisions.iter().rfind(|it| it.number > own.revision && !it.by.is_empty());
+    let cause = match by {
+        Some(other) => format!("{} deployed revision {} in the meantime", other.by, other.number),
+        None => format!("the stack is now at revision {}", current.revision),
+    };
+    let what =
+        format!("revision {} of stack {name} was superseded before its rollout finished", own.revision);
+    Err(Failure::failed(what).cause(cause).hint(format!("swarmctl stack history {name}")))
+}
+
+async fn get(client: &Client, name: &str) -> Result<v1::Stack> {
+    let response = client.retry(|| {
+        let (mut stacks, name) = (client.stacks(), name.to_owned());
+        async move { stacks.get(v1::GetStackRequest { name }).await }
+    });
+    Ok(response.await?.into_inner())
+}
+
+pub async fn await_removal(
+    client: &Client,
+    stack: v1::Stack,
+    services: Vec<v1::Service>,
+    wait: &WaitArgs,
+) -> Result<()> {
+    let name = stack.name;
+    let subject = WaitSubject { name: name.clone(), details_command: "swarmctl task ls".to_owned() };
+    let mut watcher = ProgressWatcher::start(client, services, Goal::Removed, subject, wait).await?;
+    let mut last_poll = Instant::now();
+    loop {
+        while last_poll.elapsed() < POLL_INTERVAL {
+            watcher.next().await?;
+        }
+        last_poll = Instant::now();
+        match client.stacks().get(v1::GetStackRequest { name: name.clone() }).await {
+            Err(status) if status.code() == Status::NotFound => return Ok(()),
+            // Other errors are retried, because the leader may change during the wait.
+            Ok(_) | Err(_) => {}
+        }
+    }
+}
+
+async fn show_addresses(
+    client: &Client,
+    stack: &v1::Stack,
+    services: &[v1::Service],
+    urls: &RouteUrls,
+) -> Result<()> {
+    let name =
+        |service: &v1::Service| service.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default();
+    for service in services {
+        for route in crate::routes::from_service(service) {
+            println!("{}  {}", short_name(&stack.name, &name(service)), urls.describe(&route));
+        }
+    }
+    let published: Vec<_> = services.iter().filter(|service| !service.ports.is_empty()).collect();
+    if published.is_empty() {
+        return Ok(());
+    }
+    let nodes = client.nodes().list(v1::ListNodesRequest {}).await?.into_inner().nodes;
+    let ready = nodes.iter().filter(|node| node.state() == v1::NodeState::Ready);
+    // Picks the first ready node by hostname, so that the printed address is stable.
+    let node = ready.filter_map(|node| node.engine.as_ref()).min_by_key(|engine| &engine.hostname);
+    let node = node.map_or("NODE", |engine| &engine.data_address);
+    for service in published {
+        let service_label = name(service);
+        let service_label = service_label.strip_prefix(&format!("{}_", stack.name)).unwrap_or(&service_label);
+        for range in PortRange::group(&crate::published_ports::from_wire(&service.ports)) {
+            println!("{service_label}  {}", format_address(node, &range));
+        }
+    }
+    Ok(())
+}
+
+fn format_address(node: &str, range: &PortRange<'_>) -> String {
+    let port = range.first;
+    let reachability = match port.mode {
+        PortMode::Host => "on the nodes that run its tasks",
+        PortMode::Ingress if port.host_ips.is_empty() => "on any node",
+        PortMode::Ingress if port.host_ips.iter().all(std::net::IpAddr::is_loopback) => {
+            "only from localhost, on any node"
+        }
+        PortMode::Ingress => "on the nodes with that address",
+    };
+    let scheme = match port.target {
+        _ if port.protocol == Protocol::Udp => "udp://",
+        _ if port != range.last => "",
+        443 | 8443 => "https://",
+        target if NON_HTTP_PORTS.contains(&target) => "",
+        _ => "http://",
+    };
+    match range.published_ports() {
+        Some(published) if port.mode == PortMode::Host && port.host_ips.is_empty() => {
+            format!("port {published}, {reachability}")
+        }
+        _ => {
+            let urls: Vec<_> = range.endpoints(node).iter().map(|it| format!("{scheme}{it}")).collect();
+            format!("{}   ({reachability})", urls.join(" "))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_deployed_revision_and_its_rollback_decide_the_result() {
+        let stack =
+            |revision, state: State| v1::Stack { revision, state: state.into(), ..Default::default() };
+        let is_own = |current| check_not_superseded(&stack(2, State::Deploying), &current).is_ok();
+        assert!(is_own(stack(2, State::Done)));
+        assert!(is_own(stack(3, State::RolledBack)));
+        assert!(!is_own(stack(3, State::Deploying)));
+        assert!(!is_own(stack(3, State::Done)));
+        assert!(!is_own(stack(4, State::RolledBack)));
+        let meta = Some(v1::Meta { created_at: 1, ..Default::default() });
+        assert!(!is_own(v1::Stack { meta, ..stack(2, State::Done) }));
+    }
+
+    #[test]
+    fn http_ports_are_shown_with_a_url_scheme() {
+        let shown = |text: &str| {
+            let ports = crate::published_ports::from_wire(&crate::parse::ports(text).expect("a port"));
+            format_address("10.0.0.1", &PortRange::group(&ports)[0])
+        };
+        assert_eq!(shown("[::1]:8080:80"), "http://[::1]:8080   (only from localhost, on any node)");
+        assert_eq!(shown("70-79:70-79/udp"), "udp://10.0.0.1:70-79   (on any node)");
+        assert_eq!(shown("8080:80"), "http://10.0.0.1:8080   (on any node)");
+        assert_eq!(shown("443:443"), "https://10.0.0.1:443   (on any node)");
+        assert_eq!(shown("5433:5432"), "10.0.0.1:5433   (on any node)");
+        assert_eq!(
+            shown("published=53,target=53,protocol=udp,mode=host"),
+            "port 53, on the nodes that run its tasks"
+        );
+    }
+}

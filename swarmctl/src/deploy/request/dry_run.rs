@@ -1,0 +1,121 @@
+//! Completes a stack's mounts with the `VOLUME` paths of its images, and gets the managers' plan for the result.
+//!
+//! Only the managers resolve images. The first dry run therefore assumes the volumes that the services already have, and
+//! returns the paths. A second dry run is needed only if they differ.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use swarm_compose::cluster::{self, ANONYMOUS_LABEL};
+use swarm_proto::v1;
+
+use super::{data_loss, empty_volumes};
+use crate::cli::Pull;
+use crate::client::Client;
+use crate::deploy::project;
+use crate::deploy::seed_volumes::{self, Volumes};
+use crate::failure::Result;
+
+/// The anonymous volumes that services mount now: service name, then target, then volume name.
+type AnonymousMounts = BTreeMap<String, BTreeMap<String, String>>;
+
+/// Adds the images' `VOLUME` mounts to `stack` and `request`, and returns the managers' planned changes.
+pub async fn dry_run(
+    client: &Client,
+    stack: &mut cluster::Stack,
+    request: &mut v1::DeployStackRequest,
+    pull: Pull,
+    volumes: &Volumes,
+) -> Result<v1::DeployStackResponse> {
+    let v1::StackSpec { name, preview, .. } = request.spec.clone().unwrap_or_default();
+    let warm: BTreeSet<String> =
+        volumes.values().filter(|volume| volume.warm_copies > 0).map(|volume| volume.name.clone()).collect();
+    let translated = stack.clone();
+    let complete = async |paths: &BTreeMap<String, Vec<String>>| -> Result<(cluster::Stack, v1::StackSpec)> {
+        let mut stack = translated.clone();
+        stack.resolve_volumes(paths, &warm).map_err(project::to_failure)?;
+        seed_volumes::await_deletions(client, &stack, volumes).await?;
+        let spec = v1::StackSpec { preview: preview.clone(), ..super::stack_spec(&name, &stack, pull)? };
+        Ok((stack, spec))
+    };
+    let mounted = anonymous_mounts(client, volumes).await?;
+    let mut paths: BTreeMap<String, Vec<String>> = mounted
+        .iter()
+        .map(|(service, targets)| (service.clone(), targets.keys().cloned().collect()))
+        .collect();
+    let spec = Some(complete(&paths).await?.1);
+    let mut first =
+        v1::DeployStackRequest { spec: spec.clone(), list_image_volumes: true, ..request.clone() };
+    let mut response = empty_volumes::send_dry_run(client, &mut first, volumes).await?;
+    request.unmount_volumes = first.unmount_volumes;
+    let mut warnings = Vec::new();
+    let mut unread = BTreeMap::new();
+    for service in translated.services.values().map(|member| &member.spec.name) {
+        let error = match response.image_volumes.remove(service) {
+            Some(listed) if listed.error.is_empty() => {
+                paths.insert(service.clone(), listed.paths);
+                continue;
+            }
+            Some(listed) => listed.error,
+            None => "the managers run an older version of swarmd".to_owned(),
+        };
+        warnings.push(format!(
+            "cannot read the VOLUME paths of the image of service {service}: {error}. The service keeps its current \
+             volumes. Data in any other VOLUME is deleted with each task, unless the Compose file mounts that path"
+        ));
+        unread.insert(service, error);
+    }
+    let (completed, completed_spec) = complete(&paths).await?;
+    (*stack, request.spec) = (completed, Some(completed_spec));
+    for service in stack.services.values().map(|member| &member.spec) {
+        if let Some(error) = unread.get(&service.name) {
+            data_loss::check_all_mounted(service, volumes, error)?;
+        }
+    }
+    data_loss::check_task_volumes(client, stack, request, volumes).await?;
+    if request.spec != spec {
+        response = empty_volumes::send_dry_run(client, request, volumes).await?;
+    }
+    response.warnings.extend(warnings);
+    let unmounted = unmount_warnings(stack, &mounted);
+    if !unmounted.is_empty() && !supports_unmount_checks(client).await? {
+        response.warnings.extend(unmounted);
+    }
+    Ok(response)
+}
+
+async fn anonymous_mounts(client: &Client, volumes: &Volumes) -> Result<AnonymousMounts> {
+    let mut mounted = AnonymousMounts::new();
+    let services = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
+    for spec in services.into_iter().filter_map(|service| service.spec) {
+        for mount in spec.task.into_iter().filter_map(|task| task.container).flat_map(|it| it.mounts) {
+            if let Some(v1::mount::Kind::VolumeName(name)) = mount.kind
+                && volumes.get(&name).and_then(|volume| volume.labels.get(ANONYMOUS_LABEL))
+                    == Some(&spec.name)
+            {
+                mounted.entry(spec.name.clone()).or_default().insert(mount.target, name);
+            }
+        }
+    }
+    Ok(mounted)
+}
+
+/// Whether the managers are new enough to detect by themselves that a deployment unmounts a volume.
+async fn supports_unmount_checks(client: &Client) -> Result<bool> {
+    let cluster = client.clusters().get(v1::GetClusterRequest {}).await?.into_inner();
+    Ok(cluster.state_format >= Some(swarm_model::Unmount::MIN_STATE_FORMAT))
+}
+
+/// Returns a warning for each anonymous volume that this deployment unmounts, which older managers do not detect.
+fn unmount_warnings(stack: &cluster::Stack, mounted: &AnonymousMounts) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for service in stack.services.values().map(|member| &member.spec.name) {
+        let before = mounted.get(service).into_iter().flatten();
+        warnings.extend(before.filter(|(_, volume)| !stack.volumes.contains_key(*volume)).map(|(target, volume)| {
+            format!(
+                "service {service} no longer mounts volume {volume} at {target}. The data stays in the volume; to read \
+                 it: swarmctl volume export {volume}"
+            )
+        }));
+    }
+    warnings
+}

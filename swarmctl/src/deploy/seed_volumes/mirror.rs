@@ -1,0 +1,95 @@
+//! Delivers a changed directory that services only read, whatever its size. The node replaces the files while the tasks
+//! run, and refuses if the volume has anything but its last upload.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::Path;
+
+use swarm_compose::cluster;
+use swarm_proto::v1;
+use swarm_proto::v1::begin_task_stream::What;
+
+use super::archive::{UploadProgress, pack};
+use super::record::UploadRecord;
+use super::snapshot::Snapshot;
+use super::stamp::FullUpload;
+use super::volume_mounts::VolumeMount;
+use crate::client::Client;
+use crate::deploy::directory_stats::DirectoryStats;
+use crate::failure::Result;
+use crate::task_stream::copy;
+use crate::task_stream::undo::undo_options;
+
+pub fn is_only_read(stack: &cluster::Stack, volume: &str) -> bool {
+    !stack.project_paths.values().any(|path| path.is_written && path.volume.as_deref() == Some(volume))
+}
+
+/// Reads the whole directory.
+pub fn describe(path: &Path, missing_directories: &BTreeSet<String>) -> io::Result<FullUpload> {
+    let stats = DirectoryStats::scan(path)?;
+    let newest =
+        stats.last_modified.and_then(|at| at.duration_since(std::time::UNIX_EPOCH).ok()).unwrap_or_default();
+    let digest = Snapshot::digest(path, missing_directories)?;
+    Ok(FullUpload {
+        newest_micros: newest.as_micros().try_into().unwrap_or(u64::MAX),
+        bytes: stats.bytes,
+        digest,
+    })
+}
+
+pub struct Mirror {
+    request: v1::ImportVolume,
+    missing_directories: BTreeSet<String>,
+}
+
+impl Mirror {
+    /// Fails if the node would refuse the upload.
+    pub async fn plan(
+        client: &Client,
+        (volume, desired): (&v1::Volume, &cluster::Volume),
+        last: Option<FullUpload>,
+        mounts: &[VolumeMount],
+    ) -> Result<Self> {
+        crate::older_managers::require_format(
+            client,
+            swarm_model::TrashTerms::FORMAT,
+            "copying a whole directory",
+        )
+        .await?;
+        let first = UploadRecord::first(volume).stamp;
+        let mirror = v1::import_volume::Mirror {
+            uploaded_at: last
+                .map_or(first.taken_at.as_micros().try_into().unwrap_or(0), |it| it.newest_micros),
+            uploaded_bytes: last.map(|it| it.bytes).or((!first.has_files).then_some(0)),
+            mount_points: mounts.iter().flat_map(VolumeMount::mount_points).collect(),
+        };
+        let request = v1::ImportVolume {
+            name: volume.name.clone(),
+            replace: true,
+            undo: undo_options(false),
+            mirror: Some(mirror),
+            ..Default::default()
+        };
+        copy::request(client, What::ImportVolume(v1::ImportVolume { dry_run: true, ..request.clone() }))
+            .await?;
+        Ok(Self { request, missing_directories: desired.missing_directories.clone() })
+    }
+
+    pub async fn upload(self, client: &Client, directory: String, record: &mut UploadRecord) -> Result<()> {
+        let Self { request, missing_directories } = self;
+        let full = describe(Path::new(&directory), &missing_directories)?;
+        record.stamp.full_upload = Some(full);
+        record.uploaded_hashes =
+            Snapshot::from_directory(Path::new(&directory), &missing_directories)?.map(|it| it.hashes());
+        let progress = UploadProgress {
+            volume: request.name.clone(),
+            sent_bytes: 0,
+            total_bytes: full.bytes,
+            next_report: None,
+        };
+        copy::import(client, request, move |out| {
+            pack(Path::new(&directory), &missing_directories, out, progress)
+        })
+        .await
+    }
+}

@@ -1,0 +1,75 @@
+//! The deployed mounts of a volume, and the tasks through which files can be written to it.
+
+use std::path::{Path, PathBuf};
+
+use swarm_proto::v1;
+
+use crate::client::Client;
+use crate::failure::Result;
+use crate::services;
+
+pub struct VolumeMount {
+    pub target: String,
+    subpath: String,
+    pub is_read_only: bool,
+    /// The service's other mounts below `target`, as relative paths. They hide parts of the volume.
+    nested_mounts: Vec<PathBuf>,
+    /// A running task that can write to the mount.
+    pub writer_task_id: Option<String>,
+    /// The service is stopped or scaled to zero, and its containers have exited.
+    is_idle: bool,
+}
+
+impl VolumeMount {
+    /// The paths in the volume that the service's mounts are attached to.
+    pub fn mount_points(&self) -> impl Iterator<Item = String> {
+        let nested =
+            self.nested_mounts.iter().map(|it| Path::new(&self.subpath).join(it).display().to_string());
+        nested.chain([self.subpath.clone()])
+    }
+
+    /// The path, relative to `target`, at which the service sees a path of the volume.
+    pub fn visible_path<'a>(&self, path: &'a Path) -> Option<&'a Path> {
+        let below = path.strip_prefix(&self.subpath).ok()?;
+        (!self.nested_mounts.iter().any(|covered| below.starts_with(covered))).then_some(below)
+    }
+}
+
+/// Whether no service uses the volume now, as after `down` or `stop`.
+pub fn are_idle(mounts: &[VolumeMount]) -> bool {
+    mounts.iter().all(|mount| mount.is_idle)
+}
+
+pub async fn list(client: &Client, volume: &v1::Volume) -> Result<Vec<VolumeMount>> {
+    let kind = Some(v1::mount::Kind::VolumeName(volume.name.clone()));
+    let mut mounts = Vec::new();
+    for service in client.services().list(v1::ListServicesRequest {}).await?.into_inner().services {
+        let Some(spec) = &service.spec else { continue };
+        let Some(container) = spec.task.as_ref().and_then(|task| task.container.as_ref()) else { continue };
+        for mount in container.mounts.iter().filter(|mount| mount.kind == kind) {
+            let tasks = services::list_for_service(client, &service).await?;
+            let is_idle =
+                (spec.stopped || service.desired_tasks == 0) && !tasks.iter().any(services::has_container);
+            let is_writer = |task: &v1::Task| {
+                !mount.read_only
+                    && task.revision == service.revision
+                    && task.status.as_ref().is_some_and(|status| status.state() == v1::TaskState::Running)
+            };
+            let targets = container.mounts.iter().map(|other| &other.target);
+            let targets = targets.chain(container.files.iter().map(|file| &file.target));
+            let below = targets.filter_map(|other| Path::new(other).strip_prefix(&mount.target).ok());
+            mounts.push(VolumeMount {
+                target: mount.target.clone(),
+                subpath: mount.volume_subpath.clone(),
+                is_read_only: mount.read_only,
+                nested_mounts: below
+                    .filter(|path| !path.as_os_str().is_empty())
+                    .map(Path::to_owned)
+                    .collect(),
+                writer_task_id: tasks.into_iter().find(is_writer).map(|task| task.id),
+                is_idle,
+            });
+        }
+    }
+    Ok(mounts)
+}

@@ -1,0 +1,197 @@
+//! Changes services and waits for the result, for commands and deployments.
+
+pub mod control;
+pub mod reruns;
+pub mod restart;
+pub mod stop_timeout;
+
+use swarm_model::{Id, STATE_FORMAT};
+use swarm_proto::v1;
+
+use crate::cli::WaitArgs;
+use crate::client::Client;
+use crate::failure::{Failure, Result};
+use crate::progress::{self, Goal};
+use crate::route_auth::require_auth_services;
+use crate::route_urls::RouteUrls;
+use crate::wait_until::WaitUntil;
+use crate::{load_policy, older_managers, published_ports, routes};
+
+/// The maximum number of attempts at an update that conflicts with concurrent changes to the service.
+const MAX_UPDATE_ATTEMPTS: u32 = 5;
+
+pub async fn get(client: &Client, name: &str) -> Result<v1::Service> {
+    Ok(client.services().get(v1::GetServiceRequest { service: name.to_owned() }).await?.into_inner())
+}
+
+/// Creates a service and prints the managers' warnings to stderr.
+pub async fn create(client: &Client, spec: v1::ServiceSpec) -> Result<v1::Service> {
+    older_managers::check_service(client, &spec).await?;
+    published_ports::warn_of_unknown_addresses(client, [&spec]).await;
+    // The client-generated request ID makes retries idempotent.
+    let request_id = Id::from_u128(rand::random()).to_string();
+    let request = v1::CreateServiceRequest { spec: Some(spec), request_id };
+    let created = client.retry(|| {
+        let (mut services, request) = (client.services(), request.clone());
+        async move { services.create(request).await }
+    });
+    let response = created.await?.into_inner();
+    response.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    response
+        .service
+        .ok_or_else(|| Failure::failed("invalid response from the manager: the service is missing"))
+}
+
+/// Reads, edits and writes back a service's spec. Retries on a version conflict.
+pub async fn edit_spec(
+    client: &Client,
+    name: &str,
+    edit: impl FnMut(&mut v1::ServiceSpec),
+) -> Result<v1::Service> {
+    edit_spec_with_mode(client, name, edit, false).await
+}
+
+pub async fn edit_spec_with_mode(
+    client: &Client,
+    name: &str,
+    mut edit: impl FnMut(&mut v1::ServiceSpec),
+    at_once: bool,
+) -> Result<v1::Service> {
+    let mut attempt = 0;
+    loop {
+        attempt += 1;
+        let service = get(client, name).await?;
+        let mut spec = service.spec.clone().unwrap_or_default();
+        edit(&mut spec);
+        load_policy::check(&spec).map_err(Failure::usage)?;
+        older_managers::check_service(client, &spec).await?;
+        let version = service.meta.map_or(0, |meta| meta.version);
+        let request = v1::UpdateServiceRequest {
+            service_id: service.id,
+            version,
+            spec: Some(spec),
+            knows_format: STATE_FORMAT,
+            at_once,
+        };
+        match client.services().update(request).await {
+            Ok(response) => {
+                let response = response.into_inner();
+                response.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+                return response.service.ok_or_else(|| {
+                    Failure::failed("invalid response from the manager: the service is missing")
+                });
+            }
+            Err(status) if status.code() == tonic::Code::Aborted && attempt < MAX_UPDATE_ATTEMPTS => {}
+            Err(status) => return Err(status.into()),
+        }
+    }
+}
+
+pub async fn wake(client: &Client, name: &str) -> Result<v1::Service> {
+    Ok(client.services().wake(v1::GetServiceRequest { service: name.to_owned() }).await?.into_inner())
+}
+
+/// Wakes the asleep services that `spec` depends on, and waits until they run.
+pub async fn wake_dependencies(client: &Client, spec: &v1::ServiceSpec, wait: &WaitArgs) -> Result<()> {
+    let mut woken = Vec::new();
+    for dependency in &spec.depends_on {
+        if get(client, &dependency.service).await.is_ok_and(|service| service.asleep) {
+            woken.push(wake(client, &dependency.service).await?);
+        }
+    }
+    crate::progress::wait_settled(client, woken, wait).await
+}
+
+/// Waits for a service update that has already been triggered, e.g. by a changed secret.
+pub async fn follow_update(client: &Client, name: &str, wait: &WaitArgs) -> Result<()> {
+    let service = get(client, name).await?;
+    let goal = if is_updating(&service) { Goal::Updated } else { Goal::Running };
+    follow_progress(client, &service, goal, wait).await
+}
+
+pub async fn follow_progress(
+    client: &Client,
+    service: &v1::Service,
+    goal: Goal,
+    wait: &WaitArgs,
+) -> Result<()> {
+    follow_until(client, service, goal, wait, WaitUntil::Monitored).await
+}
+
+pub async fn follow_until(
+    client: &Client,
+    service: &v1::Service,
+    goal: Goal,
+    wait: &WaitArgs,
+    until: WaitUntil,
+) -> Result<()> {
+    if wait.detach {
+        return Ok(());
+    }
+    if let Some(spec) = service.spec.as_ref().filter(|spec| spec.stopped && goal != Goal::Removed) {
+        if !wait.quiet {
+            eprintln!("{0} is stopped; to run it: swarmctl start {0}", spec.name);
+        }
+        return Ok(());
+    }
+    if goal != Goal::Removed && waits_for_schedule(service) {
+        if !wait.quiet {
+            let name = service.spec.as_ref().map_or("", |spec| &spec.name);
+            eprintln!("{name} runs on a schedule; to run it now: swarmctl service update --force {name}");
+        }
+        return Ok(());
+    }
+    progress::wait_until(client, service, goal, wait, until).await?;
+    if goal.stops_tasks() || !routes::is_server(service) && routes::from_service(service).is_empty() {
+        return Ok(());
+    }
+    check_server(client, &service.id, wait).await
+}
+
+/// Fails if the tasks of a service that serves ports or routes have exited. Prints its routes' URLs.
+async fn check_server(client: &Client, id: &str, wait: &WaitArgs) -> Result<()> {
+    let response = client
+        .retry(|| async { client.services().get(v1::GetServiceRequest { service: id.to_owned() }).await });
+    let services = [response.await?.into_inner()];
+    // A redirect needs no task.
+    if routes::is_server(&services[0]) {
+        progress::check_running(client, &services, wait).await?;
+    }
+    require_auth_services(client, &services).await?;
+    let urls = RouteUrls::check(client, &services).await?;
+    if !wait.quiet {
+        routes::from_service(&services[0]).iter().for_each(|route| eprintln!("{}", urls.describe(route)));
+    }
+    Ok(())
+}
+
+fn waits_for_schedule(service: &v1::Service) -> bool {
+    let runs = service
+        .update
+        .as_ref()
+        .is_some_and(|update| is_updating(service) && update.to_revision == service.revision);
+    service.spec.as_ref().is_some_and(|spec| spec.schedule.is_some()) && !runs
+}
+
+pub fn is_updating(service: &v1::Service) -> bool {
+    service.update.as_ref().is_some_and(|update| update.state() == v1::update_status::State::Updating)
+}
+
+pub async fn list_all(client: &Client) -> Result<Vec<v1::Task>> {
+    Ok(client.tasks().list(v1::ListTasksRequest::default()).await?.into_inner().tasks)
+}
+
+pub async fn list_for_service(client: &Client, service: &v1::Service) -> Result<Vec<v1::Task>> {
+    let request = v1::ListTasksRequest { service_id: service.id.clone(), ..Default::default() };
+    Ok(client.tasks().list(request).await?.into_inner().tasks)
+}
+
+/// Whether the task's container runs. The task stays in the starting state until its health check passes.
+pub fn has_container(task: &v1::Task) -> bool {
+    let state = task.status.as_ref().map(v1::TaskStatus::state);
+    matches!(state, Some(v1::TaskState::Starting | v1::TaskState::Running))
+}
+
+pub fn has_ended(task: &v1::Task) -> bool {
+    task.status.as_ref().is_some_and(|status| status.state() >= v1::TaskState::Complete)
+}

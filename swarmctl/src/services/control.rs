@@ -1,0 +1,248 @@
+//! `stop`, `start` and `kill`.
+//!
+//! A sidecar stops and starts with its primary service. As in Compose, dependents stop before their dependencies, and
+//! starting a service also starts the stopped and exited services that it requires.
+
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use swarm_proto::v1;
+use swarm_proto::v1::begin_task_stream::What;
+
+use super::reruns::{self, depends_on, is_sidecar_of, sort_by_dependencies};
+use crate::cli::WaitArgs;
+use crate::client::Client;
+use crate::failure::{Failure, FailureCode, Result};
+use crate::flags::Mode;
+use crate::progress::{self, Goal};
+use crate::{older_managers, task_stream};
+
+/// The maximum number of signal requests in flight. A node accepts 128 concurrent requests for its tasks.
+const MAX_PARALLEL_SIGNALS: usize = 16;
+/// How long `kill` waits for a pre-stop hook or for open requests before it sends SIGKILL directly.
+const KILL_TIMEOUT: Duration = Duration::from_secs(3);
+
+pub async fn stop(client: &Client, names: &[String], wait: &WaitArgs) -> Result<()> {
+    let mut remaining = select_services(client, names, is_sidecar_of).await?;
+    // Newer managers delay a service's stop until its dependents, if marked as stopped first, have exited.
+    let managers_keep_order = older_managers::has_format_14(client).await?;
+    let mut marked = Vec::new();
+    while !remaining.is_empty() {
+        let is_needed = |it: &v1::ServiceSpec| remaining.iter().any(|other| depends_on(other, it));
+        let (mut later, mut now): (Vec<_>, Vec<_>) = remaining.iter().cloned().partition(is_needed);
+        if now.is_empty() {
+            std::mem::swap(&mut now, &mut later);
+        }
+        marked.extend(mark_stopped(client, &now).await?);
+        if managers_keep_order && !later.is_empty() {
+            remaining = later;
+            continue;
+        }
+        let waited = wait_until_stopped(client, &std::mem::take(&mut marked), wait).await;
+        if waited.is_err() && !later.is_empty() {
+            let names: Vec<&str> = later.iter().map(|spec| spec.name.as_str()).collect();
+            eprintln!(
+                "warning: these services were not stopped: {0}; to stop them: swarmctl stop {0}",
+                names.join(" ")
+            );
+        }
+        waited?;
+        remaining = later;
+    }
+    Ok(())
+}
+
+pub async fn start(client: &Client, names: &[String], wait: &WaitArgs) -> Result<()> {
+    let reruns_dependencies = older_managers::has_format_14(client).await?;
+    let is_required = |other: &v1::ServiceSpec, selected: &v1::ServiceSpec| {
+        let required = selected.depends_on.iter().any(|it| it.required && it.service == other.name);
+        let is_attached = is_sidecar_of(other, selected) || is_sidecar_of(selected, other);
+        required && reruns_dependencies || other.stopped && (required || is_attached)
+    };
+    // Specs are updated in dependency order without waiting, because the managers delay dependent tasks.
+    let specs = sort_by_dependencies(select_services(client, names, is_required).await?);
+    let named = select_services(client, names, |_, _| false).await?;
+    let (mut started, mut awaited) = (Vec::new(), Vec::new());
+    for spec in &specs {
+        let service = match start_service(client, spec).await? {
+            Some(service) => service,
+            None if named.iter().any(|it| it.name == spec.name) => super::get(client, &spec.name).await?,
+            None => continue,
+        };
+        println!("{}", spec.name);
+        if Mode::from_spec(spec).is_job() {
+            continue;
+        }
+        if specs.iter().flat_map(reruns::awaited_dependencies).any(|name| name == spec.name) {
+            awaited.push(&spec.name);
+        } else {
+            started.push(service);
+        }
+    }
+    if wait.detach {
+        return Ok(());
+    }
+    for name in awaited {
+        reruns::await_completion(client, name, wait).await?;
+    }
+    progress::wait_settled(client, started.clone(), wait).await?;
+    progress::check_running(client, &started, wait).await
+}
+
+/// Starts a stopped, asleep or exited service. Returns `None` if the service needed no change.
+async fn start_service(client: &Client, spec: &v1::ServiceSpec) -> Result<Option<v1::Service>> {
+    if spec.stopped {
+        return super::edit_spec(client, &spec.name, |spec| spec.stopped = false).await.map(Some);
+    }
+    let service = super::get(client, &spec.name).await?;
+    if service.asleep {
+        return super::wake(client, &service.id).await.map(Some);
+    }
+    let tasks = super::list_for_service(client, &service).await?;
+    if Mode::from_spec(spec).is_job() || tasks.is_empty() || !tasks.iter().all(super::has_ended) {
+        return Ok(None);
+    }
+    // Docker also starts a container that exited by itself.
+    reruns::run_again(client, &spec.name).await.map(Some)
+}
+
+/// Sends `signal` to PID 1 of the running tasks. SIGKILL also stops the services.
+pub async fn kill(client: &Client, names: &[String], signal: &str, wait: &WaitArgs) -> Result<()> {
+    let specs = select_services(client, names, |other, selected| {
+        is_kill_signal(signal) && is_sidecar_of(other, selected)
+    })
+    .await?;
+    let mut tasks = Vec::new();
+    for spec in &specs {
+        let service = super::get(client, &spec.name).await?;
+        tasks.extend(
+            super::list_for_service(client, &service).await?.into_iter().filter(super::has_container),
+        );
+    }
+    tasks.retain(|task| !task.status.as_ref().and_then(|it| it.restarts).is_some_and(|it| it.is_waiting));
+    if is_kill_signal(signal) {
+        return kill_and_stop(client, &specs, &tasks, wait).await;
+    }
+    if tasks.is_empty() {
+        return Err(Failure::failed(format!("no running task found for {}", names.join(", ")))
+            .hint("swarmctl ps --all"));
+    }
+    return_first_failure(send_signal(client, &tasks, signal).await)?;
+    let is_signalled = |spec: &&v1::ServiceSpec| tasks.iter().any(|task| task.service_name == spec.name);
+    specs.iter().filter(is_signalled).for_each(|spec| println!("{}", spec.name));
+    Ok(())
+}
+
+/// Marks the services as stopped before killing their tasks, so that nothing restarts. SIGSTOP comes first: it checks
+/// the caller's role, and keeps the tasks from handling the stop signal in between.
+async fn kill_and_stop(
+    client: &Client,
+    specs: &[v1::ServiceSpec],
+    tasks: &[v1::Task],
+    wait: &WaitArgs,
+) -> Result<()> {
+    let (denied, unreached): (Vec<_>, Vec<_>) = send_signal(client, tasks, "STOP")
+        .await
+        .into_iter()
+        .partition(|failure| failure.code == FailureCode::NotAllowed);
+    let marked = async {
+        return_first_failure(denied)?;
+        mark_stopped(client, specs).await
+    };
+    let marked = marked.await;
+    if marked.is_err() {
+        send_signal(client, tasks, "CONT").await;
+    }
+    let stopped = marked?;
+    stream::iter(tasks)
+        .for_each_concurrent(MAX_PARALLEL_SIGNALS, |task| end_grace_period(client, task))
+        .await;
+    unreached.iter().for_each(|failure| eprintln!("warning: {}", failure.to_one_line()));
+    let mut waiting = std::pin::pin!(wait_until_stopped(client, &stopped, wait));
+    if let Ok(result) = tokio::time::timeout(KILL_TIMEOUT, &mut waiting).await {
+        return result;
+    }
+    send_signal(client, tasks, "KILL").await;
+    waiting.await
+}
+
+/// Sets the stop timeout to zero, so that the agent kills the task. A task that dies before its agent receives the stop
+/// counts as failed and loses its files. Errors are ignored, because the task may have exited already.
+async fn end_grace_period(client: &Client, task: &v1::Task) {
+    let action = What::SetStopTimeout(v1::SetStopTimeout::default());
+    // Older swarmd versions cannot set a stop timeout, so send SIGKILL instead.
+    if task_stream::send_request(client, task.id.clone(), action).await.is_err() {
+        send_signal(client, std::slice::from_ref(task), "KILL").await;
+    }
+}
+
+fn is_kill_signal(signal: &str) -> bool {
+    signal.parse::<u8>() == Ok(9) || ["KILL", "SIGKILL"].iter().any(|name| signal.eq_ignore_ascii_case(name))
+}
+
+/// Sends `signal` to each task and returns the failures.
+async fn send_signal(client: &Client, tasks: &[v1::Task], signal: &str) -> Vec<Failure> {
+    let send_one = async |task: &v1::Task| {
+        let action = What::Signal(v1::SignalTask { signal: signal.to_owned() });
+        let sent = task_stream::send_request(client, task.id.clone(), action).await;
+        sent.err().map(|failure| failure.with_subject(&format!("{}.{}", task.service_name, task.slot)))
+    };
+    let results: Vec<_> = stream::iter(tasks).map(send_one).buffered(MAX_PARALLEL_SIGNALS).collect().await;
+    results.into_iter().flatten().collect()
+}
+
+/// Returns the first failure and prints the others.
+fn return_first_failure(failures: Vec<Failure>) -> Result<()> {
+    let mut failures = failures.into_iter();
+    let first = failures.next();
+    failures.for_each(|failure| eprintln!("{failure}"));
+    first.map_or(Ok(()), Err)
+}
+
+async fn mark_stopped(client: &Client, specs: &[v1::ServiceSpec]) -> Result<Vec<v1::Service>> {
+    let mut services = Vec::new();
+    for spec in specs {
+        services.push(match spec.stopped {
+            true => super::get(client, &spec.name).await?,
+            false => super::edit_spec(client, &spec.name, |spec| spec.stopped = true).await?,
+        });
+        println!("{}", spec.name);
+    }
+    Ok(services)
+}
+
+async fn wait_until_stopped(client: &Client, services: &[v1::Service], wait: &WaitArgs) -> Result<()> {
+    for service in services.iter().filter(|_| !wait.detach) {
+        if !service.spec.as_ref().is_some_and(|spec| spec.stopped) {
+            return Err(Failure::failed(
+                "the managers do not support stopped services, because they run an older version of \
+                 swarmd",
+            )
+            .hint("upgrade swarmd on all nodes"));
+        }
+        progress::wait(client, service, Goal::Stopped, wait).await?;
+    }
+    Ok(())
+}
+
+/// Returns the named services and, transitively, each other service for which `follows(other, selected)` holds.
+async fn select_services(
+    client: &Client,
+    names: &[String],
+    follows: impl Fn(&v1::ServiceSpec, &v1::ServiceSpec) -> bool,
+) -> Result<Vec<v1::ServiceSpec>> {
+    let mut named = Vec::new();
+    for name in names {
+        named.push(super::get(client, name).await?.id);
+    }
+    let all = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
+    let (selected, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|it| named.contains(&it.id));
+    let specs =
+        |services: Vec<v1::Service>| services.into_iter().filter_map(|it| it.spec).collect::<Vec<_>>();
+    let (mut selected, mut others) = (specs(selected), specs(others));
+    while let Some(at) = others.iter().position(|other| selected.iter().any(|it| follows(other, it))) {
+        selected.push(others.remove(at));
+    }
+    selected.sort_by(|one, other| one.name.cmp(&other.name));
+    Ok(selected)
+}

@@ -1,0 +1,102 @@
+//! `restart`: restarts a service's containers within their tasks if so configured, else replaces the tasks.
+
+use std::time::{Duration, Instant};
+
+use swarm_proto::v1;
+use swarm_proto::v1::begin_task_stream::What;
+
+use super::control;
+use crate::cli::WaitArgs;
+use crate::client::Client;
+use crate::failure::{Failure, FailureCode, Result};
+use crate::flags::Mode;
+use crate::{progress, task_stream};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Restarts one service after the other, and stops at the first failure. Stopped and asleep services start.
+pub async fn restart(client: &Client, names: &[String], wait: &WaitArgs) -> Result<()> {
+    let (mut stopped, mut running) = (Vec::new(), Vec::new());
+    for name in names {
+        let service = super::get(client, name).await?;
+        let is_stopped = service.asleep || service.spec.is_some_and(|spec| spec.stopped);
+        if is_stopped { &mut stopped } else { &mut running }.push(name.clone());
+    }
+    if !stopped.is_empty() {
+        control::start(client, &stopped, wait).await?;
+    }
+    for name in &running {
+        let service = super::get(client, name).await?;
+        let tasks = restartable_tasks(client, &service).await?;
+        for task in &tasks {
+            restart_in_place(client, &service, task, wait).await?;
+        }
+        if tasks.is_empty() {
+            super::edit_spec(client, name, |spec| spec.task.get_or_insert_default().force_update += 1)
+                .await?;
+        }
+        println!("{name}");
+        if tasks.is_empty() {
+            super::follow_update(client, name, wait).await?;
+            let is_old = |task: &v1::Task| task.desired() > v1::DesiredState::Running;
+            wait_for_exit(client, &service, is_old, wait).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the service's current tasks if all have a container that can restart in place, otherwise an empty list.
+async fn restartable_tasks(client: &Client, service: &v1::Service) -> Result<Vec<v1::Task>> {
+    let in_place = |spec: &v1::ServiceSpec| {
+        !Mode::from_spec(spec).is_job()
+            && spec.task.as_ref().and_then(|task| task.restart).is_some_and(|it| it.in_place)
+    };
+    if !service.spec.as_ref().is_some_and(in_place) {
+        return Ok(Vec::new());
+    }
+    let mut tasks = super::list_for_service(client, service).await?;
+    tasks.retain(|task| task.desired() == v1::DesiredState::Running);
+    Ok(if tasks.iter().all(super::has_container) { tasks } else { Vec::new() })
+}
+
+async fn restart_in_place(
+    client: &Client,
+    service: &v1::Service,
+    before: &v1::Task,
+    wait: &WaitArgs,
+) -> Result<()> {
+    task_stream::send_request(client, before.id.clone(), What::Restart(v1::RestartTask {})).await?;
+    if wait.detach {
+        return Ok(());
+    }
+    let restarts =
+        |task: &v1::Task| task.status.as_ref().and_then(|status| status.restarts).unwrap_or_default();
+    let is_old = |task: &v1::Task| task.id == before.id && restarts(task) == restarts(before);
+    wait_for_exit(client, service, is_old, wait).await?;
+    progress::wait_settled(client, vec![service.clone()], wait).await
+}
+
+/// Waits until no task for which `is_old` holds has a container.
+async fn wait_for_exit(
+    client: &Client,
+    service: &v1::Service,
+    is_old: impl Fn(&v1::Task) -> bool,
+    wait: &WaitArgs,
+) -> Result<()> {
+    if wait.detach {
+        return Ok(());
+    }
+    let deadline = Instant::now() + wait.timeout;
+    loop {
+        let tasks = super::list_for_service(client, service).await?;
+        let Some(old) = tasks.iter().find(|task| super::has_container(task) && is_old(task)) else {
+            return Ok(());
+        };
+        if Instant::now() >= deadline {
+            let name = format!("{}.{}", old.service_name, old.slot);
+            let failure = Failure::new(FailureCode::Timeout, format!("timed out waiting for {name} to stop"));
+            return Err(failure.hint(format!("swarmctl explain {name}")));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
