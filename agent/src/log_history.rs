@@ -30,15 +30,16 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use swarm_model::{Assignment, Preview, Scope, TaskId};
+use swarm_model::{Assignment, Scope, SystemFields, TaskId};
 use swarm_runtime::logs::file_path;
 
 use live_file::{Format, LiveFile, ROTATED_ACCESS_LOG};
+use segment::SegmentStore;
+
 pub(crate) use maintenance::maintain;
 pub use pattern::InvalidPattern;
 pub use search::{Query, Search};
 pub use segment::Origin;
-use segment::SegmentStore;
 pub use source::SearchEvent;
 
 /// The name of the history's directory in the agent's directory.
@@ -95,7 +96,7 @@ impl LiveTask {
             slot: assignment.slot,
             log_directory,
             is_archived: driver.is_none_or(|driver| driver.name != "none")
-                && !assignment.service_labels.contains_key(Preview::LABEL),
+                && assignment.service_labels.preview().is_none(),
         }
     }
 

@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
-pub use swarm_model::STANDALONE_LABEL;
 use swarm_model::Stack;
 use swarm_proto::v1;
 
@@ -13,7 +12,6 @@ use crate::cluster::{Cluster, FullTask};
 use crate::error::{Error, Result, none_if_not_found};
 use crate::standalone::{is_auto_removed, is_standalone, never_started, newest_task, service_label};
 
-pub const COMPOSE_PROJECT_LABEL: &str = "com.docker.compose.project";
 const NOT_STARTED_EXIT_CODE: i32 = 128;
 
 #[derive(Clone)]
@@ -246,7 +244,7 @@ impl Container {
         if let Some(stack) = service_label(&self.service, Stack::LABEL) {
             let service = task.service_name.strip_prefix(&format!("{stack}_")).unwrap_or(&task.service_name);
             add(Stack::LABEL, stack);
-            add(COMPOSE_PROJECT_LABEL, stack);
+            add(Stack::COMPOSE_PROJECT_LABEL, stack);
             add("com.docker.compose.service", service);
         }
         labels

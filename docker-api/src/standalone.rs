@@ -1,22 +1,18 @@
 //! Recognizes the services that `docker run` created, and their runs.
 
-use swarm_model::STANDALONE_LABEL;
+use swarm_model::ServiceKind;
 use swarm_proto::v1;
-
-/// The values of [`STANDALONE_LABEL`].
-pub const LABEL_VALUE_KEEP: &str = "keep";
-pub const LABEL_VALUE_AUTO_REMOVE: &str = "auto-remove";
 
 pub fn service_label<'a>(service: &'a v1::Service, name: &str) -> Option<&'a str> {
     service.spec.as_ref()?.labels.get(name).map(String::as_str)
 }
 
 pub fn is_standalone(service: &v1::Service) -> bool {
-    service_label(service, STANDALONE_LABEL).is_some()
+    matches!(service.known_kind(), Some(ServiceKind::Container { .. }))
 }
 
 pub fn is_auto_removed(service: &v1::Service) -> bool {
-    service_label(service, STANDALONE_LABEL) == Some(LABEL_VALUE_AUTO_REMOVE)
+    service.known_kind() == Some(ServiceKind::Container { auto_remove: true })
 }
 
 pub fn newest_task<'a>(tasks: impl IntoIterator<Item = &'a v1::Task>) -> Option<&'a v1::Task> {

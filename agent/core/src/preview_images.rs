@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use swarm_model::{Assignment, Preview, Stack};
+use swarm_model::{Assignment, Stack, SystemFields};
 
 use crate::interface::ImageRefKey;
 
@@ -21,7 +21,7 @@ impl PreviewImages {
     pub fn add(&mut self, assignment: &Assignment) -> bool {
         let (labels, image) = (&assignment.service_labels, &assignment.spec.container.image);
         let tag = image.name.rsplit_once(':').map_or("", |(_, tag)| tag);
-        let is_own = labels.contains_key(Preview::LABEL)
+        let is_own = labels.preview().is_some()
             && labels.get(Stack::LABEL).is_some_and(|stack| tag.starts_with(stack.as_str()));
         self.new.extend(is_own.then(|| ImageRefKey::from(image)));
         is_own
@@ -55,7 +55,7 @@ mod tests {
             assignment.service_labels.insert(Stack::LABEL.to_owned(), "shop-pr-1".to_owned());
             assignment
                 .service_labels
-                .extend(is_preview.then(|| (Preview::LABEL.to_owned(), "pr-1".to_owned())));
+                .extend(is_preview.then(|| ("swarm.preview".to_owned(), "pr-1".to_owned())));
             assert_eq!(images.add(&assignment), expected, "{name}");
         }
         assert_eq!([(); 3].map(|()| images.take_due().len()), [1, 1, 0]);

@@ -11,6 +11,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bollard_stubs::models as docker;
+use swarm_model::{DockerContainer, SystemFields};
 use swarm_proto::v1;
 use swarm_proto::v1::mount::Kind;
 
@@ -20,9 +21,8 @@ pub use self::request::RunRequest;
 use super::container_spec::container_spec;
 use super::mount::{parse_tmpfs_flag, parse_volume_flag, warn_mount};
 use super::{Warnings, is_set, sorted_map, str_or_empty, to_unsigned};
-use crate::container::{Container, STANDALONE_LABEL};
+use crate::container::Container;
 use crate::error::{Error, Result};
-use crate::standalone::{LABEL_VALUE_AUTO_REMOVE, LABEL_VALUE_KEEP};
 use crate::to_docker::Catalog;
 use crate::to_docker::container::run::{canonical_image_name, stored_form};
 
@@ -63,13 +63,16 @@ pub fn standalone_service(
     host::add_security_options(&mut container, host, warnings)?;
     set_names(&mut container, body, warnings);
     let constraints = add_mounts(&mut container, request, context, warnings)?;
-    let bridge_label = networks::add_networks(&mut container, request, context, warnings)?;
+    let bridge = networks::add_networks(&mut container, request, context, warnings)?;
     links::add_links(name, &mut container, host, context, warnings)?;
     let (ports, exposed_ports) = ports::convert(request, &container, context.image, warnings)?;
-    let removal = if is_set(&host.auto_remove) { LABEL_VALUE_AUTO_REMOVE } else { LABEL_VALUE_KEEP };
+    let mut labels = std::collections::BTreeMap::new();
+    labels.set_bridge(bridge);
+    let removal = if is_set(&host.auto_remove) { DockerContainer::AutoRemove } else { DockerContainer::Keep };
+    labels.set_docker_container(Some(removal));
     Ok(v1::ServiceSpec {
         name: name.to_owned(),
-        labels: bridge_label.into_iter().chain([(STANDALONE_LABEL.to_owned(), removal.to_owned())]).collect(),
+        labels,
         stopped: true,
         ports,
         exposed_ports,

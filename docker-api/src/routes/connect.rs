@@ -3,7 +3,8 @@
 use axum::http::{HeaderValue, StatusCode, header};
 use bollard_stubs::models as docker;
 use serde_json::{Value, json};
-use swarm_model::standalone::{BRIDGE_CONNECTED, BRIDGE_DISCONNECTED, BRIDGE_LABEL, is_on_bridge};
+use swarm_model::standalone::is_on_bridge;
+use swarm_model::{BridgeState, SystemFields};
 use swarm_proto::v1;
 
 use super::live_changes::{apply, find_changeable};
@@ -55,11 +56,11 @@ fn options(spec: &mut v1::ServiceSpec) -> &mut v1::ContainerSpec {
 }
 
 fn is_connected(spec: &mut v1::ServiceSpec, network: &str) -> bool {
-    let label = spec.labels.get(BRIDGE_LABEL).cloned();
+    let bridge = spec.labels.bridge();
     let options = options(spec);
     let has_own_network = !options.host_network && !options.no_network && options.network_of.is_empty();
     match network {
-        BRIDGE_NETWORK => has_own_network && is_on_bridge(label.as_ref(), !options.networks.is_empty()),
+        BRIDGE_NETWORK => has_own_network && is_on_bridge(bridge, !options.networks.is_empty()),
         HOST_NETWORK => options.host_network,
         NONE_NETWORK => options.no_network,
         name => options.networks.iter().any(|it| it.name == name),
@@ -72,8 +73,11 @@ fn network_mode(spec: &v1::ServiceSpec) -> Value {
 }
 
 fn set_bridge(spec: &mut v1::ServiceSpec, is_connected: bool) {
-    let value = if is_connected { BRIDGE_CONNECTED } else { BRIDGE_DISCONNECTED };
-    spec.labels.insert(BRIDGE_LABEL.to_owned(), value.to_owned());
+    spec.labels.set_bridge(Some(if is_connected {
+        BridgeState::Connected
+    } else {
+        BridgeState::Disconnected
+    }));
 }
 
 fn join(

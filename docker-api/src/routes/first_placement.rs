@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use swarm_model::HELD_LABEL;
+use swarm_model::SystemFields;
 use swarm_proto::v1;
 use tokio::time::Instant;
 
@@ -42,11 +42,14 @@ async fn place(cluster: Cluster, id: String) -> Result<String> {
         let task = newest_task(&cluster.list_tasks(&id).await?).cloned();
         let status = task.as_ref().and_then(|task| task.status.clone()).unwrap_or_default();
         let mut spec = service.spec.unwrap_or_default();
-        let (is_held, is_late) = (spec.labels.contains_key(HELD_LABEL), Instant::now() >= deadline);
+        let (is_held, is_late) = (spec.labels.is_held(), Instant::now() >= deadline);
         // A node keeps no record of a task that is stopped before it arrives, so wait for the node's first report.
         if is_held && (is_late || status.state() > v1::TaskState::Assigned) {
-            edit_service(&cluster, &id, |spec| spec.stopped |= spec.labels.remove(HELD_LABEL).is_some())
-                .await?;
+            edit_service(&cluster, &id, |spec| {
+                spec.stopped |= spec.labels.is_held();
+                spec.labels.set_held(false);
+            })
+            .await?;
         }
         match task {
             Some(task) if ContainerState::from_status(&status) != ContainerState::Created => {
@@ -63,7 +66,7 @@ async fn place(cluster: Cluster, id: String) -> Result<String> {
                 cluster.require_upgraded_nodes("access a container's files before its first start").await?;
                 spec.stopped = false;
                 pin_to_node(&mut spec);
-                spec.labels.insert(HELD_LABEL.to_owned(), String::new());
+                spec.labels.set_held(true);
                 match cluster.update_service(&id, service.meta.unwrap_or_default().version, spec).await {
                     Err(status) if status.code() != tonic::Code::Aborted => return Err(status.into()),
                     Ok(_) | Err(_) => {}

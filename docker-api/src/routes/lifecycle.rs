@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use bollard_stubs::models as docker;
-use swarm_model::HELD_LABEL;
+use swarm_model::SystemFields;
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 use swarm_proto::v1::from_task::Message as Received;
@@ -67,8 +67,7 @@ pub async fn try_edit_service(
 pub async fn start(call: ApiCall) -> Result {
     let container = Container::find(call.cluster(), &call.id).await?;
     reject_if_set(&[("--checkpoint", call.query_text("checkpoint").is_some_and(|it| !it.is_empty()))])?;
-    let is_wanted =
-        container.service.spec.as_ref().is_some_and(|it| !it.stopped && !it.labels.contains_key(HELD_LABEL));
+    let is_wanted = container.service.spec.as_ref().is_some_and(|it| !it.stopped && !it.labels.is_held());
     let is_starting = container.task.is_some() && container.state() == ContainerState::Created && is_wanted;
     if container.state().is_up() || is_starting {
         return empty(StatusCode::NOT_MODIFIED);
@@ -85,7 +84,7 @@ pub async fn start(call: ApiCall) -> Result {
     let _reading = console.output_reader_lock.read().await;
     let run_again = |spec: &mut v1::ServiceSpec| {
         spec.stopped = false;
-        spec.labels.remove(HELD_LABEL);
+        spec.labels.set_held(false);
         super::first_placement::pin_to_node(spec);
         spec.task.get_or_insert_default().force_update += u64::from(container.task.is_some());
     };

@@ -8,7 +8,6 @@ use swarm_proto::v1::mount::Kind;
 
 use super::volumes::find_settled;
 use crate::cluster::Cluster;
-use crate::container::COMPOSE_PROJECT_LABEL;
 use crate::error::{Error, Result};
 use crate::from_docker::apply_driver_options;
 use crate::standalone::service_label;
@@ -106,7 +105,7 @@ fn volumes_elsewhere<'a>(
 fn compose_project(container: &v1::ContainerSpec) -> Option<&String> {
     container
         .labels
-        .get(COMPOSE_PROJECT_LABEL)
+        .get(Stack::COMPOSE_PROJECT_LABEL)
         .filter(|_| container.labels.contains_key(PROJECT_DIRECTORY_LABEL))
 }
 
@@ -182,7 +181,7 @@ mod tests {
     use super::*;
 
     fn describe(is_compose: bool, source: &str, client_node: Option<&str>) -> String {
-        let labels = [(COMPOSE_PROJECT_LABEL, "shop"), (PROJECT_DIRECTORY_LABEL, "/home/shop")];
+        let labels = [(Stack::COMPOSE_PROJECT_LABEL, "shop"), (PROJECT_DIRECTORY_LABEL, "/home/shop")];
         let labels =
             labels.iter().filter(|_| is_compose).map(|(key, value)| (key.to_string(), value.to_string()));
         let kind =

@@ -55,7 +55,7 @@ pub use input::{
     DataLocation, DependencyWaits, GlobalSlot, GlobalSlots, NodeCondition, ObservedStatus, PrimaryState,
     ServiceInput, SpareCapacity, TaskInput, UnmetDependency,
 };
-pub(crate) use one_shot::{TaskRun, is_one_shot, is_rerun, may_run_to_completion};
+pub(crate) use one_shot::{TaskRun, is_rerun, may_run_to_completion, rollback_repeats_work};
 pub use plan::{ServicePlan, TaskAction};
 pub(crate) use readiness::{format_duration, not_ready_reason};
 pub use status_reason::StatusReason;
@@ -131,8 +131,9 @@ pub fn reconcile(
     target.has_sidecar_data = input.has_sidecar_data;
     let runs =
         slots.iter().flat_map(|slot| slot.tasks.iter().map(|it| TaskRun::from_slot_task(slot.number, it)));
-    target.is_one_shot = matches!(target.phase(), UpdatePhase::Updating | UpdatePhase::UpdatePaused)
-        && is_one_shot(input.service, runs);
+    target.rollback_repeats_work =
+        matches!(target.phase(), UpdatePhase::Updating | UpdatePhase::UpdatePaused)
+            && rollback_repeats_work(input.service, runs);
     for slot in &mut slots {
         stopped::start(slot, &target, &mut builder);
         eviction::enforce_eviction_deadline(slot, &target, &mut builder);

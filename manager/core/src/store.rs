@@ -20,6 +20,7 @@ mod previews;
 mod proxy_nodes;
 mod routes;
 mod scoped;
+mod service_kinds;
 mod service_record;
 mod sidecars;
 mod stacks;

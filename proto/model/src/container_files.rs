@@ -1,16 +1,11 @@
 //! The files of standalone containers: the services with one replica that `docker run` creates through the Docker API.
 
-use crate::{Assignment, SINGLE_REPLICA_SLOT, ServiceSpec};
-
-/// Marks a service that `docker run` created.
-pub const STANDALONE_LABEL: &str = "swarm.docker-container";
-/// Marks a standalone container that needs a node for its files, but has not been started.
-pub const HELD_LABEL: &str = "swarm.docker-container.held";
+use crate::{Assignment, SINGLE_REPLICA_SLOT, ServiceSpec, SystemFields};
 
 impl ServiceSpec {
     /// Whether new tasks are placed and prepared, but not started.
     pub fn is_held(&self) -> bool {
-        self.labels.contains_key(HELD_LABEL)
+        self.labels.is_held()
     }
 }
 
@@ -18,7 +13,7 @@ impl Assignment {
     /// Whether the writable layer belongs to the service instead of the task. Every task of the service on this node
     /// then continues with the same layer, whatever its spec is and however the previous task ended.
     pub fn keeps_container_files(&self) -> bool {
-        self.service_labels.contains_key(STANDALONE_LABEL)
+        self.service_labels.docker_container().is_some()
             && self.slot == SINGLE_REPLICA_SLOT
             && self.spec.restart.in_place
     }

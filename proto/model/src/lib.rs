@@ -56,12 +56,14 @@ mod route;
 pub mod route_options;
 mod scope;
 mod service;
+mod service_kind;
 mod session;
 mod sleep;
 mod spec;
 mod stack;
 mod stack_history;
 pub mod standalone;
+mod system_fields;
 mod task;
 mod task_state;
 mod template;
@@ -90,7 +92,6 @@ pub use cluster::{
     AlertFormat, AnnouncedProblem, Autolock, Cluster, DockerSettings, JoinSecrets, NodeLossTimeouts,
     PrivilegeProfile, RootRotation, STATE_FORMAT, Secret,
 };
-pub use container_files::{HELD_LABEL, STANDALONE_LABEL};
 pub use data::{DataOwner, FAILOVER_DELAY, LEASE_DURATION, OnNodeLoss};
 pub use dependency::{Dependency, DependencyCondition};
 pub use device::{MAX_DEVICE_NAME_BYTES, MAX_DEVICE_NAMES, is_device_kind, split_device_name};
@@ -150,6 +151,7 @@ pub use route::{
 };
 pub use scope::{Scope, matches_pattern};
 pub use service::{MAX_DOCKER_AS_SENT_BYTES, Service, ServiceSpec, UpdateState, UpdateStatus};
+pub use service_kind::ServiceKind;
 pub use session::{
     AgentMessage, Assignment, AssignmentsDelta, CertificateReport, FilesDelta, HostProbe, LogSubscription,
     ManagerMessage, MeshDelta, Registration, TableVersion, TaskStreamCall, VolumeOrders, Welcome,
@@ -160,6 +162,9 @@ pub use spec::{
 };
 pub use stack::{Stack, StackRevision, StackState, StackStatus, VolumeSpec};
 pub use stack_history::RevisionOutcome;
+pub use system_fields::{
+    BridgeState, DockerContainer, HostPathKind, PulledImage, SECRET_COMMAND_LABEL, SystemFields,
+};
 pub use task::{ContainerRestarts, Outcome, Task, TaskStatus};
 pub use task_state::{DesiredState, StateOwner, TaskState};
 pub use template::{Template, TemplateContext, TemplateError, TemplateLookup};

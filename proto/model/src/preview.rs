@@ -18,8 +18,6 @@ pub struct Preview {
 impl Preview {
     /// The first state format that stores previews.
     pub const FORMAT: u32 = 14;
-    /// Marks a preview's services, for which nodes keep no log history and no access log. The value is the preview's name.
-    pub const LABEL: &str = "swarm.preview";
     pub const MAX_TTL: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
     pub fn stack_name(of: &str, name: &str) -> String {

@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{SpecError, Stack};
+use crate::{SpecError, Stack, SystemFields};
 
 /// Name patterns, in which `*` matches any run of characters. An empty list allows nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,8 +20,6 @@ pub struct Scope {
 impl Scope {
     /// The first state format that stores scopes.
     pub const FORMAT: u32 = 14;
-    /// Assigns an object to the scopes that include a stack, without making the object a part of that stack.
-    pub const OWNER_LABEL: &str = "swarm.owner";
     const MAX_PATTERNS: usize = 32;
     const MAX_PATTERN_BYTES: usize = 255;
 
@@ -55,7 +53,7 @@ impl Scope {
 
     /// Returns the stack that decides which scopes include an object with these labels.
     pub fn owner(labels: &BTreeMap<String, String>) -> Option<&str> {
-        labels.get(Stack::LABEL).or_else(|| labels.get(Self::OWNER_LABEL)).map(String::as_str)
+        labels.get(Stack::LABEL).or_else(|| labels.scope_owner()).map(String::as_str)
     }
 }
 

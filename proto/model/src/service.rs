@@ -7,9 +7,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Autoscale, CanaryPolicy, CanaryStep, DataOwner, Dependency, EndpointMode, NetworkId, OnNodeLoss,
-    PortSpec, ReadinessPolicy, Route, Schedule, ServiceId, ServiceMode, SessionAffinity, SleepPolicy,
-    SleepState, TaskSpec, Timestamp, UpdatePolicy,
+    Autoscale, CanaryPolicy, CanaryStep, DataOwner, Dependency, DockerContainer, EndpointMode, NetworkId,
+    OnNodeLoss, PortSpec, ReadinessPolicy, Route, Schedule, ServiceId, ServiceKind, ServiceMode,
+    SessionAffinity, SleepPolicy, SleepState, SystemFields, TaskSpec, Timestamp, UpdatePolicy,
 };
 
 /// A service as the operator defined it. The cluster does not change it on its own, except by autoscaling.
@@ -77,15 +77,11 @@ fn is_vip(mode: &EndpointMode) -> bool {
 }
 
 impl ServiceSpec {
-    /// The label of a service that `docker run` created, and its value if the container is kept after it exits.
-    pub const KEPT_CONTAINER_LABEL: (&'static str, &'static str) = ("swarm.docker-container", "keep");
-
     /// Whether this is a stopped container of the Docker API. As in Docker, its published ports and static addresses
     /// are checked only when it starts, because Compose creates a replacement while the old container runs. A
     /// container that only gets a node for its files counts as stopped.
     pub fn is_stopped_container(&self) -> bool {
-        let (key, value) = Self::KEPT_CONTAINER_LABEL;
-        (self.stopped || self.is_held()) && self.labels.get(key).is_some_and(|it| it == value)
+        (self.stopped || self.is_held()) && self.labels.docker_container() == Some(DockerContainer::Keep)
     }
 
     /// Whether the service's only task has a static address, which no other task can have at the same time.
@@ -107,6 +103,9 @@ pub struct Service {
     pub revision: u64,
     /// Specs by revision, the current one included: the last [`Service::MAX_REVISIONS`], and any that a task still runs.
     pub revisions: BTreeMap<u64, Arc<ServiceSpec>>,
+    /// `None` before [`ServiceKind::FORMAT`]. It is not a part of the spec, so recording it changes no version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kind: Option<ServiceKind>,
     /// The spec's ports with every published number filled in.
     pub ports: Vec<PortSpec>,
     pub update: Option<UpdateStatus>,

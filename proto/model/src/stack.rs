@@ -112,17 +112,11 @@ pub enum StackState {
 impl Stack {
     /// Docker's label for all objects of a stack. The value is the stack's name.
     pub const LABEL: &str = "com.docker.stack.namespace";
-    /// The label that records which machine and file first deployed a stack. `up` sets it on services and volumes.
-    pub const ORIGIN_LABEL: &str = "swarm.origin";
-    /// Marks a volume that replaces a path next to the Compose files. The value is that path. Like files on a disk, the
-    /// volume is deleted only explicitly, by `volume rm`.
-    pub const PATH_LABEL: &str = "swarm.path";
-    /// Marks a [`Stack::PATH_LABEL`] volume that a host path backed at deployment. The value is `file` or `directory`.
-    pub const HOST_PATH_LABEL: &str = "swarm.path.host";
-    /// Marks a volume that `up` created for an anonymous volume or an image's `VOLUME`. The value is the service's name.
-    pub const ANONYMOUS_LABEL: &str = "swarm.anonymous";
-    /// Marks an anonymous volume that the Compose file declares but the image does not, so the file may drop it.
-    pub const COMPOSE_ONLY_LABEL: &str = "swarm.anonymous.in-file";
+    /// Docker Compose's label for the objects of a project. The value is the project's name.
+    pub const COMPOSE_PROJECT_LABEL: &str = "com.docker.compose.project";
+    /// The default names of a Compose file, in order of preference.
+    pub const COMPOSE_FILES: [&str; 4] =
+        ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
     /// The number of revisions that `stack rollback` can return to.
     pub const MAX_REVISIONS: usize = 10;
     /// The first state format that stores the outcomes of revisions, and the deployed versions of secrets and configs.

@@ -3,24 +3,22 @@
 //! These *live settings* are not versioned: the store copies them into every revision, so all revisions still produce the
 //! same tasks, and the agent applies them to the running container.
 
-use crate::{Assignment, ContainerSpec, Limits, STANDALONE_LABEL, ServiceMode, ServiceSpec, Stack};
+use crate::{Assignment, BridgeState, ContainerSpec, Limits, ServiceMode, ServiceSpec, Stack, SystemFields};
 
-/// The service label for Docker's `bridge` network, which stands for the gateway network. Without the label, a container
-/// is on `bridge` only if it has no other network.
-pub const BRIDGE_LABEL: &str = "swarm.docker-bridge";
-pub const BRIDGE_CONNECTED: &str = "connected";
-pub const BRIDGE_DISCONNECTED: &str = "disconnected";
 /// The first state format with live settings.
 pub const LIVE_SETTINGS_FORMAT: u32 = 14;
 
-/// Whether a container is on `bridge`, given the value of [`BRIDGE_LABEL`].
-pub fn is_on_bridge(label: Option<&String>, has_networks: bool) -> bool {
-    label.map_or(!has_networks, |value| value == BRIDGE_CONNECTED)
+/// Whether a container is on Docker's `bridge` network, which stands for the gateway network. Without a stated value, a
+/// container is on `bridge` only if it has no other network.
+pub fn is_on_bridge(stated: Option<BridgeState>, has_networks: bool) -> bool {
+    stated.map_or(!has_networks, |it| it == BridgeState::Connected)
 }
 
 impl ServiceSpec {
+    /// Whether this is a [container](crate::ServiceKind::Container) that still has the single task that `docker run`
+    /// gave it. An operator can change that, e.g. by scaling.
     pub fn is_standalone(&self) -> bool {
-        self.labels.contains_key(STANDALONE_LABEL)
+        self.labels.docker_container().is_some()
             && !self.labels.contains_key(Stack::LABEL)
             && self.mode == (ServiceMode::Replicated { replicas: 1 })
             && self.task.restart.in_place
@@ -59,6 +57,6 @@ impl Assignment {
 
     /// Whether the task may connect to external hosts even if all its networks are internal.
     pub fn is_on_bridge(&self) -> bool {
-        is_on_bridge(self.service_labels.get(BRIDGE_LABEL), !self.networks.is_empty())
+        is_on_bridge(self.service_labels.bridge(), !self.networks.is_empty())
     }
 }

@@ -1,11 +1,12 @@
 //! Converts services, tasks and images for operators. Only the agents' task statuses are also read from the wire.
 
 use swarm_model as model;
-use swarm_model::Timestamp;
+use swarm_model::{ServiceKind, Timestamp};
 
 use super::field::read;
 use super::{ConvertError, WireField};
 use crate::v1 as wire;
+use crate::v1::service::Kind;
 
 messages! {
     TaskStatus {
@@ -62,6 +63,7 @@ impl From<&model::Service> for wire::Service {
             id: service.id.to_string(),
             meta: Some(wire::Meta::new(service.version, service.created_at, service.updated_at)),
             spec: service.spec.to_wire(),
+            kind: service.kind.map_or(Kind::Unspecified, wire_kind).into(),
             revision: service.revision,
             ports: service.ports.to_wire(),
             update: service.update.as_ref().map(Into::into),
@@ -71,6 +73,30 @@ impl From<&model::Service> for wire::Service {
             on_node_loss: service.spec.on_node_loss().to_wire(),
             ..Self::default()
         }
+    }
+}
+
+fn wire_kind(kind: ServiceKind) -> Kind {
+    match kind {
+        ServiceKind::Server => Kind::Server,
+        ServiceKind::OneShot => Kind::OneShot,
+        ServiceKind::OneOff => Kind::OneOff,
+        ServiceKind::Container { auto_remove: false } => Kind::Container,
+        ServiceKind::Container { auto_remove: true } => Kind::AutoRemovedContainer,
+    }
+}
+
+impl wire::Service {
+    /// Returns the recorded kind. If the managers record none, only a container is recognized.
+    pub fn known_kind(&self) -> Option<ServiceKind> {
+        Some(match self.kind() {
+            Kind::Unspecified => ServiceKind::stated(&self.spec.as_ref()?.labels)?,
+            Kind::Server => ServiceKind::Server,
+            Kind::OneShot => ServiceKind::OneShot,
+            Kind::OneOff => ServiceKind::OneOff,
+            Kind::Container => ServiceKind::Container { auto_remove: false },
+            Kind::AutoRemovedContainer => ServiceKind::Container { auto_remove: true },
+        })
     }
 }
 

@@ -27,12 +27,10 @@ mod storage;
 mod volumes_from;
 mod x_swarm;
 
-pub use anonymous_volumes::ANONYMOUS_LABEL;
 pub use build::Build;
 pub use local_files::is_upload_name;
 pub use preview::short_image_name;
 pub use reference_page::reference_page;
-pub use shared_objects::SECRET_COMMAND_LABEL;
 pub use storage::stated_storage;
 
 use std::collections::{BTreeMap, BTreeSet};

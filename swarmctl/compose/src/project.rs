@@ -3,7 +3,8 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::Files;
+use swarm_model::Stack;
+
 use crate::budget::ParseBudget;
 use crate::error::Error;
 use crate::interpolate::Variables;
@@ -14,10 +15,8 @@ use crate::preview::{Preview, PreviewOptions};
 use crate::run_mounts::{RunMount, RunMounts};
 use crate::value_kind::{OutputFormat, PrintableValue, Scope};
 use crate::yaml_node::{Map, Node, Value};
-use crate::{contradictions, environment, implied_defaults, paths, references};
+use crate::{Files, contradictions, environment, implied_defaults, paths, references};
 
-const DEFAULT_FILE_NAMES: [&str; 4] =
-    ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
 const OVERRIDE_FILE_NAMES: [&str; 4] = [
     "compose.override.yml",
     "compose.override.yaml",
@@ -212,12 +211,12 @@ fn find_compose_files(directory: &str, loader: &Loader<'_>) -> Result<Vec<String
             };
             paths.into_iter().find(exists)
         };
-        if let Some(file) = find(DEFAULT_FILE_NAMES) {
+        if let Some(file) = find(Stack::COMPOSE_FILES) {
             return Ok([Some(file), find(OVERRIDE_FILE_NAMES)].into_iter().flatten().collect());
         }
         if place == "/" {
             let reason =
-                format!("{} not found in {directory} or any parent directory", DEFAULT_FILE_NAMES[0]);
+                format!("{} not found in {directory} or any parent directory", Stack::COMPOSE_FILES[0]);
             return Err(Error::new(reason).advice("change to the project directory, or pass -f FILE"));
         }
         place = paths::parent(place);

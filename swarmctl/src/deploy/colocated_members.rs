@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use swarm_model::SystemFields;
 use swarm_proto::v1;
 
 use super::seed_volumes::{Volumes, list_volumes};
@@ -35,7 +36,7 @@ pub async fn warn(client: &Client, services: &[v1::ServiceSpec], changes: &[v1::
             .collect();
         let names: Vec<&str> = members.iter().map(|(name, _)| *name).collect();
         if !moves.is_empty() && names.iter().any(|name| is_new(name)) {
-            let is_project_path = |it: &&v1::Volume| it.labels.contains_key(swarm_model::Stack::PATH_LABEL);
+            let is_project_path = |it: &&v1::Volume| it.labels.project_path().is_some();
             let placement = match members.iter().flat_map(|it| &it.1).any(is_project_path) {
                 true => "constraints: [node.hostname==ITS_OWN_NODE]",
                 false => "max_replicas_per_node: 1",

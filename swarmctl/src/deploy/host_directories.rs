@@ -15,7 +15,7 @@ use std::{fs, io};
 
 use swarm_compose::Project;
 use swarm_compose::cluster::{LocalPathKind, Note, NoteSubject, ProjectPath, Stack};
-use swarm_model::{PathStorage, VolumeHostPath};
+use swarm_model::{HostPathKind, PathStorage, SystemFields, VolumeHostPath};
 use swarm_proto::v1;
 
 use super::local_files::{self, LocalContext};
@@ -136,14 +136,10 @@ fn assign_host_paths(stack: &mut Stack, directories: BTreeMap<String, VolumeHost
         let inside = stack.project_paths.iter().filter(|(_, path)| path.volume.as_ref() == Some(&name));
         missing.extend(inside.map(|(source, _)| source.clone()).filter(|it| !Path::new(it).exists()));
         let Some(volume) = stack.volumes.get_mut(&name) else { continue };
-        volume.labels.insert(
-            swarm_model::Stack::HOST_PATH_LABEL.to_owned(),
-            if directory.is_file { "file" } else { "directory" }.to_owned(),
-        );
+        let kind = if directory.is_file { HostPathKind::File } else { HostPathKind::Directory };
+        volume.labels.set_host_path_kind(Some(kind));
         let disk = lost_data::mount_point(Path::new(&directory.path));
-        volume
-            .labels
-            .extend(disk.map(|disk| (lost_data::MOUNT_POINT_LABEL.to_owned(), disk.display().to_string())));
+        volume.labels.set_mount_point(disk.map(|disk| disk.display().to_string()).as_ref());
         (volume.seed_path, volume.host_path) = (None, Some(directory));
     }
     missing

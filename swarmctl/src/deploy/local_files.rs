@@ -14,9 +14,9 @@ use swarm_compose::Project;
 use swarm_compose::cluster::{
     ExistingVolume, LocalPathKind, Permissions, Stack, TranslationContext, stated_storage,
 };
-use swarm_model::{FallbackFiles, FileKind, PathStorage};
+use swarm_model::{FallbackFiles, FileKind, HostPathKind, PathStorage, SystemFields};
 
-use super::seed_volumes::{FILES_LABEL, Volumes, can_sync};
+use super::seed_volumes::{Volumes, can_sync};
 
 /// The limits of an uploaded directory. A directly mounted directory of this size has fallback files.
 const MAX_UPLOADED_FILES: usize = FallbackFiles::MAX_FILES;
@@ -40,7 +40,7 @@ pub fn to_stack(project: &Project, volumes: &Volumes) -> Result<Stack, swarm_com
 
 /// Returns [`LocalPathKind::HostBacked`] for a volume that has a host path, or had one before it was moved.
 pub fn host_path(volume: &swarm_proto::v1::Volume) -> Option<LocalPathKind> {
-    let labelled = || volume.labels.get(swarm_model::Stack::HOST_PATH_LABEL).map(|kind| kind == "file");
+    let labelled = || volume.labels.host_path_kind().map(|kind| kind == HostPathKind::File);
     let is_file = volume.directory.as_ref().map(|it| it.is_file).or_else(labelled);
     is_file.map(|is_file| LocalPathKind::HostBacked { is_file })
 }
@@ -104,7 +104,7 @@ impl TranslationContext for LocalContext<'_> {
     fn volume(&self, name: &str) -> Option<ExistingVolume> {
         self.volumes.get(name).map(|volume| ExistingVolume {
             is_mounted: !volume.services.is_empty(),
-            receives_edits: volume.labels.contains_key(FILES_LABEL),
+            receives_edits: volume.labels.upload_hashes().is_some(),
         })
     }
 }

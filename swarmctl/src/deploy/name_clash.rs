@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use swarm_compose::Project;
-use swarm_model::Stack;
+use swarm_model::{Stack, SystemFields};
 use swarm_proto::v1;
 
 use crate::client::Client;
@@ -26,7 +26,7 @@ pub async fn check_origin(
         .chain(volumes.values().filter(|it| it.directory.is_none()).map(|volume| &volume.labels));
     let origin = labels.find_map(|labels| {
         let is_ours = labels.get(Stack::LABEL) == Some(&project.project_name);
-        labels.get(Stack::ORIGIN_LABEL).filter(|_| is_ours)
+        labels.origin().filter(|_| is_ours)
     });
     let host = rustix::system::uname();
     let local_origin = format!("{}:{}", host.nodename().to_string_lossy(), project.file);

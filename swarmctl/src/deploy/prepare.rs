@@ -1,6 +1,7 @@
 //! Turns a Compose project into a deployment request, and gets the planned changes from a dry run.
 
 use swarm_compose::{Preview, Project, cluster};
+use swarm_model::SystemFields;
 use swarm_proto::v1;
 
 use super::host_directories::fallback::DirectPath;
@@ -186,7 +187,7 @@ fn monitored_services(project: &Project, stack: &cluster::Stack) -> Vec<String> 
 fn add_origin_labels(stack: &mut cluster::Stack, origin: &str) {
     let service_labels = stack.services.values_mut().map(|member| &mut member.spec.labels);
     for labels in service_labels.chain(stack.volumes.values_mut().map(|volume| &mut volume.labels)) {
-        labels.insert(swarm_model::Stack::ORIGIN_LABEL.to_owned(), origin.to_owned());
+        labels.set_origin(Some(&origin.to_owned()));
     }
 }
 

@@ -1,6 +1,6 @@
 //! Deploys the objects and services that a one-off container of `compose run` needs.
 
-use swarm_compose::cluster;
+use swarm_model::SystemFields;
 use swarm_proto::v1;
 
 use super::apply::copy_edits;
@@ -94,8 +94,7 @@ async fn use_deployed_files(client: &Client, own: &mut v1::ServiceSpec) -> Resul
 
 /// A one-off container gets its own anonymous volumes, so that two databases never open the same files.
 fn detach_anonymous_volumes(service: &mut v1::ServiceSpec, volumes: &[v1::CreateVolumeRequest]) {
-    let own =
-        volumes.iter().filter(|volume| volume.labels.get(cluster::ANONYMOUS_LABEL) == Some(&service.name));
+    let own = volumes.iter().filter(|volume| volume.labels.anonymous_owner() == Some(&service.name));
     let own: Vec<&String> = own.map(|volume| &volume.name).collect();
     for mount in &mut service.task.get_or_insert_default().container.get_or_insert_default().mounts {
         if let Some(v1::mount::Kind::VolumeName(name)) = &mut mount.kind

@@ -8,7 +8,7 @@ mod plan;
 use std::path::Path;
 
 use swarm_compose::Project;
-use swarm_model::{Preview, Stack};
+use swarm_model::{Stack, SystemFields};
 use swarm_proto::v1;
 
 use super::seed_volumes::edits::PendingEdits;
@@ -163,7 +163,7 @@ fn mounted_volumes(spec: &v1::ServiceSpec) -> impl Iterator<Item = &str> {
 }
 
 fn uses_uploads(spec: &v1::ServiceSpec, volumes: &Volumes) -> bool {
-    let is_uploaded = |name| volumes.get(name).is_some_and(|it| it.labels.contains_key(Stack::PATH_LABEL));
+    let is_uploaded = |name| volumes.get(name).is_some_and(|it| it.labels.project_path().is_some());
     container_spec_of(spec)
         .is_some_and(|it| !it.files.is_empty() || it.mounts.iter().any(plan::is_uploaded_directory))
         || mounted_volumes(spec).any(is_uploaded)
@@ -200,7 +200,7 @@ fn open_origin_project(args: &ProjectArgs, specs: &mut Vec<v1::ServiceSpec>) -> 
     {
         return Ok(Some(project));
     }
-    let preview = specs.iter().find_map(|spec| spec.labels.get(Preview::LABEL)).cloned();
+    let preview = specs.iter().find_map(|spec| spec.labels.preview()).cloned();
     let of = preview.as_ref().and_then(|preview| name.strip_suffix(&format!("-{preview}"))).unwrap_or(&name);
     let args = ProjectArgs { project_name: Some(of.to_owned()), preview, ..args.clone() };
     project::open_selected(&args, &selected).map(Some)
@@ -208,7 +208,7 @@ fn open_origin_project(args: &ProjectArgs, specs: &mut Vec<v1::ServiceSpec>) -> 
 
 /// The Compose file from which the service's stack was first deployed, if that was on this machine.
 fn origin_file(spec: &v1::ServiceSpec) -> Option<&Path> {
-    let (host, file) = spec.labels.get(Stack::ORIGIN_LABEL)?.split_once(':')?;
+    let (host, file) = spec.labels.origin()?.split_once(':')?;
     (host == rustix::system::uname().nodename().to_string_lossy()).then(|| Path::new(file))
 }
 

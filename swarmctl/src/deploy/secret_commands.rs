@@ -12,7 +12,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use swarm_compose::Project;
-use swarm_compose::cluster::SECRET_COMMAND_LABEL;
+use swarm_model::{SECRET_COMMAND_LABEL, SystemFields};
 use swarm_proto::v1;
 use tokio::io::AsyncReadExt;
 use tokio::process::Command;
@@ -105,7 +105,7 @@ fn check_names(project: &Project, args: &SecretCommandArgs) -> Result<()> {
 fn check_sources(project: &Project, args: &SecretCommandArgs, deployed: &[v1::FileObject]) -> Result<()> {
     for (name, secret) in without_command(project, args) {
         let full_name = secret.text_of("name");
-        if deployed.iter().any(|it| it.name == full_name && it.labels.contains_key(SECRET_COMMAND_LABEL)) {
+        if deployed.iter().any(|it| it.name == full_name && it.labels.is_from_command()) {
             return Err(Failure::failed(format!("secret {name} requires --secret-command"))
                 .cause("its deployed content came from a command, so its source in the Compose file may be encrypted")
                 .hint(format!(

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use sha2::{Digest, Sha256};
 use swarm_compose::{Project, cluster};
-use swarm_model::Stack;
+use swarm_model::SystemFields;
 use swarm_proto::v1;
 
 use super::directory_stats::DirectoryStats;
@@ -34,11 +34,6 @@ pub use detect::find_local_changes;
 use snapshot::{Snapshot, UploadedHashes};
 use stamp::{PathScan, UploadStamp};
 pub use upload::{fill_volumes, import_request};
-
-/// A volume label: the digest of the local path at the time of the first upload.
-const UPLOAD_DIGEST_LABEL: &str = "swarm.path.digest";
-/// A volume label: the hashes of the entries that the volume was filled with.
-pub const FILES_LABEL: &str = "swarm.path.files";
 
 /// How long to wait for the nodes to delete a removed volume.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -81,7 +76,7 @@ pub fn uploaded_volumes<'a>(
     let is_uploaded = |(name, desired): &(&String, &cluster::Volume)| {
         let is_backed =
             desired.host_path.is_some() || volumes.get(*name).and_then(local_files::host_path).is_some();
-        desired.labels.contains_key(Stack::PATH_LABEL) && !is_backed
+        desired.labels.project_path().is_some() && !is_backed
     };
     stack.volumes.iter().filter(is_uploaded).collect()
 }
@@ -138,11 +133,9 @@ async fn has_entry(client: &Client, volume: &v1::Volume, counts: fn(u64) -> bool
 /// Labels the new volumes of missing local directories as empty, so that files added there later are copied.
 pub fn label_empty_volumes(stack: &mut cluster::Stack, existing: &Volumes) {
     for (_, volume) in stack.volumes.iter_mut().filter(|(name, _)| !existing.contains_key(*name)) {
-        if volume.seed_path.is_none()
-            && volume.host_path.is_none()
-            && volume.labels.contains_key(Stack::PATH_LABEL)
+        if volume.seed_path.is_none() && volume.host_path.is_none() && volume.labels.project_path().is_some()
         {
-            volume.labels.insert(FILES_LABEL.to_owned(), UploadedHashes::default().encode());
+            volume.labels.set_upload_hashes(Some(&UploadedHashes::default().encode()));
         }
     }
 }

@@ -3,6 +3,7 @@
 #![cfg(test)]
 
 mod serialized_names;
+mod system_labels;
 mod terminal_output;
 mod terms;
 mod time_limits;

@@ -97,7 +97,7 @@ fn convert_case(name: &str, case: Option<&str>) -> String {
     }
 }
 
-fn is_test_file(path: &Path) -> bool {
+pub(crate) fn is_test_file(path: &Path) -> bool {
     path.iter().any(|part| part.to_string_lossy().trim_end_matches(".rs").ends_with("tests"))
 }
 

@@ -1,16 +1,15 @@
 //! Finds the data that a replacement affects, and checks that all of it belongs to the volume.
 
 use std::collections::VecDeque;
-use std::fs;
-use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::Duration;
+use std::{fs, io};
 
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use swarm_backup::Backup;
-use swarm_model::{ProtectedPath, TrashCause, check_volume_dir_name};
+use swarm_model::{ProtectedPath, Stack, TrashCause, check_volume_dir_name};
 use swarm_volume::TRASH_PREFIX;
 
 use super::{Replacement, mirror};
@@ -18,7 +17,6 @@ use crate::volumes::directory::Directory;
 use crate::volumes::trash::{DataLayout, DataLocation};
 use crate::volumes::{create_volumes_directory, host_path, unescape_mount_field};
 
-const COMPOSE_FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
 /// The managers know only the locations of scheduled backups. The search for others stops after this many entries.
 const MAX_SEARCHED_ENTRIES: usize = 200_000;
 /// A path that does not resolve in this time is on another file system, which hangs.
@@ -144,7 +142,7 @@ impl DataLocation {
     fn find_foreign_data(&self, volumes: &Path, protected: &[ProtectedPath]) -> Option<(PathBuf, String)> {
         let own = identity(&self.path)?;
         let known = protected.iter().map(|it| (PathBuf::from(&it.path), it.description.as_str()));
-        let by_name = COMPOSE_FILES.map(|name| (self.path.join(name), "a Compose file"));
+        let by_name = Stack::COMPOSE_FILES.map(|name| (self.path.join(name), "a Compose file"));
         let mut candidates = known.chain(by_name).chain([(volumes.to_owned(), "the volumes of this node")]);
         let found = candidates.find(|(path, _)| leads_through(path, own));
         let found = found.or_else(|| Some((find_backups(&self.path)?, "a backup location")));

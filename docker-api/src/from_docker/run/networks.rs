@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bollard_stubs::models as docker;
-use swarm_model::standalone::{BRIDGE_CONNECTED, BRIDGE_LABEL};
+use swarm_model::BridgeState;
 use swarm_proto::v1;
 
 use super::{RunContext, RunRequest};
@@ -22,13 +22,13 @@ pub(super) fn network_name(target: &str, catalog: &Catalog) -> String {
     .to_owned()
 }
 
-/// Returns the service label that a container needs if it is on the default bridge and on other networks.
+/// Returns the state that a container must record if it is on the default bridge and on other networks.
 pub(super) fn add_networks(
     container: &mut v1::ContainerSpec,
     request: &RunRequest,
     context: RunContext<'_>,
     warnings: &mut Warnings,
-) -> Result<Option<(String, String)>> {
+) -> Result<Option<BridgeState>> {
     let requested =
         request.body.networking_config.iter().filter_map(|config| config.endpoints_config.as_ref());
     let mut endpoints: BTreeMap<&String, &docker::EndpointSettings> = requested.flatten().collect();
@@ -75,8 +75,7 @@ pub(super) fn add_networks(
     } else {
         warnings.ignored_if_set(&[("--mac-address on a network other than bridge", !mac_address.is_empty())]);
     }
-    let needs_label = is_on_bridge && !container.networks.is_empty();
-    Ok(needs_label.then(|| (BRIDGE_LABEL.to_owned(), BRIDGE_CONNECTED.to_owned())))
+    Ok((is_on_bridge && !container.networks.is_empty()).then_some(BridgeState::Connected))
 }
 
 /// Attaches the container to one of the cluster's networks.

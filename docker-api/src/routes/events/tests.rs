@@ -7,7 +7,7 @@ use swarm_model::OperatorRole;
 use swarm_proto::v1::{DesiredState, ObjectKind, TaskState};
 
 use super::*;
-use crate::container::{Container, STANDALONE_LABEL};
+use crate::container::Container;
 
 fn cluster() -> Cluster {
     let unreachable = |_| std::future::pending::<std::result::Result<_, Infallible>>();
@@ -16,7 +16,7 @@ fn cluster() -> Cluster {
 
 /// A running container of `docker run`, on one network.
 fn running(change: impl FnOnce(&mut v1::Task)) -> Container {
-    let labels = [(STANDALONE_LABEL.to_owned(), String::new())].into();
+    let labels = [("swarm.docker-container".to_owned(), String::new())].into();
     let spec = Some(v1::ServiceSpec { name: "box".to_owned(), labels, ..Default::default() });
     let service = v1::Service { id: "s".to_owned(), spec, ..Default::default() };
     let status = Some(v1::TaskStatus { state: TaskState::Running.into(), ..Default::default() });

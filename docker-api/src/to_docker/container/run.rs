@@ -6,13 +6,11 @@ use std::sync::LazyLock;
 
 use bollard_stubs::models as docker;
 use serde_json::{Value, json};
-use swarm_model::standalone::{BRIDGE_LABEL, is_on_bridge};
-use swarm_model::{ContainerSpec, parse_exposed_ports};
+use swarm_model::standalone::is_on_bridge;
+use swarm_model::{ContainerSpec, DockerContainer, SystemFields, parse_exposed_ports};
 use swarm_proto::v1;
 
 use crate::as_sent;
-use crate::container::STANDALONE_LABEL;
-use crate::standalone::LABEL_VALUE_AUTO_REMOVE;
 use crate::to_docker::container_spec::ulimit;
 use crate::to_docker::service::protocol_name;
 use crate::to_docker::{
@@ -162,9 +160,7 @@ pub fn canonical(spec: &v1::ServiceSpec) -> Value {
         stop_timeout: options.stop_grace_period.filter(|it| Some(*it) != default_grace).map(to_seconds),
         exposed_ports: non_empty(exposed_ports(spec).into_iter()),
         host_config: Some(docker::HostConfig {
-            auto_remove: Some(
-                spec.labels.get(STANDALONE_LABEL).is_some_and(|it| it == LABEL_VALUE_AUTO_REMOVE)
-            ),
+            auto_remove: Some(spec.labels.docker_container() == Some(DockerContainer::AutoRemove)),
             port_bindings: Some(port_bindings(&spec.ports, "")),
             ..host_config(&task, &options)
         }),
@@ -302,7 +298,7 @@ pub fn network_names(spec: &v1::ServiceSpec) -> Vec<String> {
     if options.host_network || options.no_network {
         return vec![network_mode(options)];
     }
-    let is_on_bridge = is_on_bridge(spec.labels.get(BRIDGE_LABEL), !options.networks.is_empty());
+    let is_on_bridge = is_on_bridge(spec.labels.bridge(), !options.networks.is_empty());
     let names = options.networks.iter().map(|network| network.name.clone());
     names.chain(is_on_bridge.then(|| BRIDGE_NETWORK.to_owned())).collect()
 }

@@ -12,7 +12,9 @@ pub(super) mod rollback;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use swarm_model::{DataOwner, Mount, MountKind, NodeId, RemovedBinds, Service, ServiceSpec, Stack, Volume};
+use swarm_model::{
+    DataOwner, Mount, MountKind, NodeId, RemovedBinds, Service, ServiceSpec, SystemFields, Volume,
+};
 
 use super::CommandSubject;
 use crate::store::{Store, VolumeLocation, stack_of};
@@ -27,7 +29,7 @@ pub(super) fn check_rewritten_spec(
     spec: &ServiceSpec,
     current: Option<&ServiceSpec>,
 ) -> Result<(), ApiError> {
-    let is_from_up = |labels: &Labels| labels.contains_key(Stack::ORIGIN_LABEL);
+    let is_from_up = |labels: &Labels| labels.origin().is_some();
     let Some(stack) = stack_of(&spec.labels).filter(|_| !is_from_up(&spec.labels)) else { return Ok(()) };
     let before = match current {
         Some(current) if is_from_up(&current.labels) => current.task.container.mounts.clone(),
@@ -190,12 +192,12 @@ fn auto_created_volume<'a>(store: &'a Store, mount: &Mount) -> Option<&'a Volume
 }
 
 fn is_auto_created(labels: &Labels) -> bool {
-    labels.contains_key(Stack::ANONYMOUS_LABEL) || labels.contains_key(Stack::PATH_LABEL)
+    labels.anonymous_owner().is_some() || labels.project_path().is_some()
 }
 
 /// If the mount's volume was created for an anonymous volume, returns the name of the service it belongs to.
 fn anonymous_volume_owner<'a>(store: &'a Store, mount: &Mount) -> Option<&'a String> {
-    store.volume(volume_name(mount)?)?.labels.get(Stack::ANONYMOUS_LABEL)
+    store.volume(volume_name(mount)?)?.labels.anonymous_owner()
 }
 
 fn has_several_tasks(spec: &ServiceSpec) -> bool {

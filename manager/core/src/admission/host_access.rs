@@ -1,7 +1,7 @@
 //! Requires the admin role to create, change or enter a container that has root access to its node.
 
 use swarm_model::{
-    ContainerSpec, HostAccess, OperatorRole, STANDALONE_LABEL, Service, ServiceSpec, TaskId, TaskSpec,
+    ContainerSpec, HostAccess, OperatorRole, Service, ServiceSpec, SystemFields, TaskId, TaskSpec,
 };
 
 use super::Admission;
@@ -23,7 +23,7 @@ impl Admission<'_> {
 
     /// All revisions of a standalone container share its files and live settings, so access to `spec` reaches them all.
     fn check_standalone_access(&self, service: &Service, spec: &ServiceSpec) -> Result<(), ApiError> {
-        let has_label = |spec: &ServiceSpec| spec.labels.contains_key(STANDALONE_LABEL);
+        let has_label = |spec: &ServiceSpec| spec.labels.docker_container().is_some();
         if has_label(spec) || service.revisions.values().any(|it| has_label(it)) {
             self.check_input_access(service)?;
         }
@@ -131,7 +131,7 @@ pub(super) fn keeps_containers(current: &ServiceSpec, new: &ServiceSpec) -> bool
     (container, labels, ports) == (&current.task.container, &current.labels, &current.ports)
         && (name, routes) == (&current.name, &current.routes)
         && (current.follow_tag || !follow_tag)
-        && (!labels.contains_key(STANDALONE_LABEL)
+        && (labels.docker_container().is_none()
             || docker_as_sent.is_empty()
             || *docker_as_sent == current.docker_as_sent)
 }

@@ -98,6 +98,7 @@ impl Command for CreateService {
             data,
             addresses: BTreeMap::new(),
             replica_addresses: BTreeMap::new(),
+            kind: None,
             replaced_spec: None,
             is_unwritten: false,
             sleep_state: None,

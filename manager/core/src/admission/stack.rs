@@ -13,8 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use swarm_model::{
-    BackupSchedule, NetworkSpec, ProjectRecord, RestartCondition, Service, ServiceSpec, SpecError, Stack,
-    StackRevision, StackState, TaskState, UndoOptions, VolumeSpec, check_service_name,
+    BackupSchedule, NetworkSpec, ProjectRecord, RestartCondition, Service, ServiceSpec, SpecError,
+    StackRevision, StackState, SystemFields, TaskState, UndoOptions, VolumeSpec, check_service_name,
 };
 
 use super::file::CreateFile;
@@ -23,7 +23,6 @@ use super::{Admission, AdmissionDecision, Command, data_rule, routes};
 use crate::orchestrator::newest_per_slot;
 use crate::store::{Store, stack_of};
 use crate::views::{ApiError, ChangeAction, DeploymentView, ResourceKind, StackChange, lookup};
-
 pub use older_client::check_client_format;
 pub use preview::PreviewRequest;
 pub use rollback::RollbackStack;
@@ -223,11 +222,10 @@ impl DeploymentBuilder<'_, '_> {
         let current = self.store.stack(&self.stack).and_then(|stack| stack.current_revision().cloned());
         let is_named = |name: &String| current.as_ref().is_some_and(|it| it.volumes.contains_key(name));
         let is_removable = |labels: &BTreeMap<String, String>| {
-            stack_of(labels) == Some(self.stack.as_str()) && !labels.contains_key(Stack::PATH_LABEL)
+            stack_of(labels) == Some(self.stack.as_str()) && labels.project_path().is_none()
         };
         let volumes = self.store.volumes().filter(|it| !it.removed && is_removable(&it.labels));
-        let volumes =
-            volumes.filter(|it| is_named(&it.name) || it.labels.contains_key(Stack::ANONYMOUS_LABEL));
+        let volumes = volumes.filter(|it| is_named(&it.name) || it.labels.anonymous_owner().is_some());
         let names: Vec<String> = volumes.map(|volume| volume.name.clone()).collect();
         for name in names {
             self.admit(RemoveVolume { name: name.clone(), undo: undo.clone() })?;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use swarm_model::{
     DataOwner, LocalVolume, Mount, NodeId, NodeState, OnNodeLoss, OperatorRole, Service, ServiceSpec,
-    SpecError, Volume, VolumeScope, check_volume_name,
+    SpecError, SystemFields, Volume, VolumeScope, check_volume_name,
 };
 
 use super::{
@@ -409,9 +409,7 @@ impl Admission<'_> {
 
     /// Rejects replicas that would share the named volume that replaces an anonymous volume of their service.
     fn check_anonymous_volumes(&self, spec: &ServiceSpec) -> Result<(), ApiError> {
-        let is_own = |volume: &&Arc<Volume>| {
-            volume.labels.get(swarm_model::Stack::ANONYMOUS_LABEL) == Some(&spec.name)
-        };
+        let is_own = |volume: &&Arc<Volume>| volume.labels.anonymous_owner() == Some(&spec.name);
         match self.store.single_node_volumes(spec).find(is_own) {
             Some(volume) if self.max_concurrent_tasks(spec) > 1 => {
                 Err(ApiError::FailedPrecondition(format!(

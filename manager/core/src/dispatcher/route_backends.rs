@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use swarm_model::{
     CanaryWeight, FileKind, ForwardAuth, Route, RouteBackend, RoutedService, Secret, Service, ServiceId,
-    ServiceSpec, Task, TaskStatus, UpdateState, parse_htpasswd,
+    ServiceSpec, SystemFields, Task, TaskStatus, UpdateState, parse_htpasswd,
 };
 
 use super::promotion;
@@ -64,7 +64,7 @@ pub(super) fn service_row(service: &Service, store: &Store, tasks: &BackendSourc
         routes.push(if is_reachable { backends(route) } else { (route.clone(), Vec::new()) });
     }
     RoutedService {
-        is_unlogged: service.spec.labels.contains_key(swarm_model::Preview::LABEL),
+        is_unlogged: service.spec.labels.preview().is_some(),
         canary: canary_weight(service, new_tasks).or_else(|| promotion::promotion_weight(service, store)),
         password_files: password_files(routes.iter().map(|(route, _)| route), store),
         auth_backends: auth_backends(service, tasks, store, all.observed),

@@ -19,7 +19,7 @@ use crate::admission::stack::RemoveStack;
 use crate::observed::ObservedState;
 use crate::orchestrator::{
     StatusReason, TaskRun, adds_slots, crash_reason, format_duration, has_autoscaled_minimum, is_of_update,
-    is_one_shot, newest_per_slot, not_ready_reason,
+    newest_per_slot, not_ready_reason, rollback_repeats_work,
 };
 use crate::placement::PlanState;
 use crate::store::{Action, Store, stack_of};
@@ -213,7 +213,8 @@ impl DeploymentCheck<'_> {
         let is_rolling_back = stack.status.state == StackState::RollingBack;
         // A rollback leaves a one-shot service as it is, even if it has failed.
         let runs = store.tasks_of_service(service.id).map(|it| TaskRun::from_task(it));
-        if is_rolling_back && service.created_at < stack.status.since && is_one_shot(service, runs) {
+        if is_rolling_back && service.created_at < stack.status.since && rollback_repeats_work(service, runs)
+        {
             return DeployProgress::Done;
         }
         let is_from_deployment = |update: &UpdateStatus| update.started_at >= stack.status.since;

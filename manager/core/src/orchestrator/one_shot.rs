@@ -1,6 +1,6 @@
-//! Recognizes services that run to completion, which an automatic rollback must not run again.
+//! Recognizes updates that follow a finished run, which an automatic rollback must not repeat.
 //!
-//! The restart condition is not enough, because many servers have none. A server runs until an update replaces it.
+//! The service's kind is not enough: an update may also follow a failed first run, or interrupt a task that still runs.
 
 use std::collections::BTreeMap;
 
@@ -42,8 +42,8 @@ impl<'a> TaskRun<'a> {
     }
 }
 
-/// Whether the service runs to completion, so that a rollback would repeat its work, not restore a server.
-pub(crate) fn is_one_shot<'a>(service: &Service, runs: impl Iterator<Item = TaskRun<'a>>) -> bool {
+/// Whether a rollback of the last update would repeat finished work, not restore a server.
+pub(crate) fn rollback_repeats_work<'a>(service: &Service, runs: impl Iterator<Item = TaskRun<'a>>) -> bool {
     if service.spec.mode.is_job() {
         return service.spec.schedule.is_none();
     }
@@ -94,7 +94,8 @@ fn has_listener(spec: &ServiceSpec) -> bool {
 /// Whether the last update only runs an unchanged one-shot service again, as `up` and `start` do.
 pub(crate) fn is_rerun<'a>(service: &Service, runs: impl Iterator<Item = TaskRun<'a>>) -> bool {
     let before = service.update.as_ref().and_then(|update| service.revisions.get(&update.from_revision));
-    before.is_some_and(|before| differs_only_by_force(before, &service.spec)) && is_one_shot(service, runs)
+    before.is_some_and(|before| differs_only_by_force(before, &service.spec))
+        && rollback_repeats_work(service, runs)
 }
 
 /// Returns each slot's last task before the update, preferring revisions up to `proven`, the last good one.

@@ -29,7 +29,7 @@ pub(super) struct TargetSpec<'a> {
     /// See [`super::ServiceInput::has_sidecar_data`].
     pub has_sidecar_data: bool,
     /// Whether the service runs to completion instead of serving. Set only while an update is unfinished.
-    pub is_one_shot: bool,
+    pub rollback_repeats_work: bool,
     /// For each other revision that has tasks, whether its tasks are equivalent to those of the current revision.
     equivalent_revisions: BTreeMap<u64, bool>,
 }
@@ -41,7 +41,7 @@ impl<'a> TargetSpec<'a> {
             service: Cow::Borrowed(service),
             global_slots: slots,
             has_sidecar_data: false,
-            is_one_shot: false,
+            rollback_repeats_work: false,
             equivalent_revisions: BTreeMap::new(),
         };
         revisions.for_each(|revision| target.compare_revision(revision));
@@ -131,7 +131,7 @@ impl<'a> TargetSpec<'a> {
     /// Returns the revision for new slots. During a canary or a paused update, that is the previous, working revision.
     pub fn revision_of_new_slots(&self) -> u64 {
         let before = self.update_status().map(|update| update.from_revision);
-        let is_unproven = self.phase() == UpdatePhase::UpdatePaused && !self.is_one_shot
+        let is_unproven = self.phase() == UpdatePhase::UpdatePaused && !self.rollback_repeats_work
             || self.service.canary_step().is_some();
         before.filter(|it| is_unproven && self.service.revisions.contains_key(it)).unwrap_or(self.revision())
     }

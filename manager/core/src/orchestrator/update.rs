@@ -146,7 +146,9 @@ fn next_transition(
         return match (rolling_back, policy.failure_action) {
             (_, FailureAction::Continue) => try_complete(progress, status, builder),
             (false, FailureAction::Pause) => pause(),
-            (false, FailureAction::Rollback) if progress.has_task_left_running() || target.is_one_shot => {
+            (false, FailureAction::Rollback)
+                if progress.has_task_left_running() || target.rollback_repeats_work =>
+            {
                 pause()
             }
             (false, FailureAction::Rollback) => {

@@ -2,16 +2,11 @@
 //!
 //! The times come from the replicated task history, so a new leader reaches the same result.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_model::{
-    DependencyCondition, DesiredState, ReadinessPolicy, RestartCondition, Service, Task, TaskState,
-    Timestamp, UpdateState,
-};
+use swarm_model::{DesiredState, ReadinessPolicy, Service, Task, Timestamp, UpdateState};
 
 use super::slot::{SlotCause, SlotFinding};
-use crate::store::Store;
 use crate::views::{LeaderView, wording};
 
 /// An outage shorter than this is not reported, because it may be a quick restart.
@@ -22,17 +17,6 @@ const WAKE_GRACE: Duration = Duration::from_secs(60);
 const MAX_REPLACEMENT_GAP: Duration = Duration::from_secs(5);
 /// If a slot has more tasks than this, older ones may have been pruned, including one that had been ready.
 const TASK_HISTORY_LIMIT: usize = 5;
-
-/// Whether clients expect the service to keep running: it has ports or routes, and no service waits for its completion.
-pub(super) fn is_long_running(service: &Service, store: &Store) -> bool {
-    let spec = &service.spec;
-    let awaits_completion = |other: &Arc<Service>| {
-        other.spec.depends_on.get(&spec.name).is_some_and(|it| it.condition == DependencyCondition::Completed)
-    };
-    !spec.mode.is_job()
-        && (!spec.ports.is_empty() || store.is_proxied(spec))
-        && !store.services().any(awaits_completion)
-}
 
 /// Describes a service with no ready task, and returns when to report it. `awaited` is its unmet dependency.
 pub(super) fn find_outage(
@@ -76,14 +60,10 @@ pub(super) fn find_outage(
 
 /// Whether the service has never had a ready task. Each run of a one-shot service is a first start.
 fn is_first_start(view: &LeaderView<'_>, service: &Service, tasks: &[&Task]) -> bool {
-    let is_complete =
-        |task: &&Task| task.outcome.as_ref().is_some_and(|end| end.state == TaskState::Complete);
-    let is_one_shot = service.spec.task.restart.condition != RestartCondition::Any
-        && tasks.iter().any(is_complete)
-        && !is_long_running(service, view.store);
     let has_lost_history =
         tasks.chunk_by(|a, b| a.slot == b.slot).any(|slot| slot.len() > TASK_HISTORY_LIMIT);
-    is_one_shot || !has_lost_history && tasks.iter().all(|task| ready_until(view, task).is_none())
+    view.store.has_run_to_completion(service)
+        || !has_lost_history && tasks.iter().all(|task| ready_until(view, task).is_none())
 }
 
 /// Returns how long a first start may take.

@@ -9,7 +9,6 @@ use swarm_model::{
     Timestamp, UpdateState,
 };
 
-use super::outage::is_long_running;
 use super::view::SlotState;
 use crate::orchestrator::{StatusReason, crash_reason, is_equivalent};
 use crate::scheduler::reason::BlockReason;
@@ -272,7 +271,9 @@ impl<'a> SlotAssessor<'a> {
     /// Whether the service should keep serving but its restart policy does not restart a task that exits with 0.
     fn has_exited_server(&mut self) -> bool {
         self.service.spec.task.restart.condition != RestartCondition::Any
-            && *self.is_long_running.get_or_insert_with(|| is_long_running(self.service, self.view.store))
+            && *self
+                .is_long_running
+                .get_or_insert_with(|| self.view.store.is_long_running(&self.service.spec))
     }
 
     /// Returns the failure of the slot's last finished task of `revision`, if that task failed.

@@ -46,7 +46,7 @@
 //!   and failure causes; route rules; proxy settings; DNS-01, external account binding and renewal information.
 //! - 15: fallback files of host paths; `noexec` and `nosymfollow` for bind mounts; the releases that deployed a
 //!   stack's services; the route ports that a finished task served; the trash; the storage of project paths; volumes
-//!   and slots that no container has used.
+//!   and slots that no container has used; service kinds.
 
 #[macro_use]
 mod macros;
@@ -317,6 +317,7 @@ structs! {
         #[since(8, "overlay network addresses")] addresses,
         #[since(14, "the addresses of a single replica")] replica_addresses,
         #[since(14, "--sleep-after")] sleep_state,
+        #[since(15, "")] kind,
         #[since(14, "")] replaced_spec,
         #[since(15, "")] is_unwritten
     }
@@ -336,6 +337,7 @@ enums! {
         #[since(9, "--mode global-job")] GlobalJob
     }
     DependencyCondition { Started, Healthy, Completed, #[since(14, "--depends-on SERVICE=launched")] Launched }
+    ServiceKind { Container { auto_remove }, OneOff, OneShot, Server }
     OverlapPolicy { Skip, Queue }
     CanaryWait { Interval, Traffic, Promotion }
     EndpointMode { Vip, Dnsrr }

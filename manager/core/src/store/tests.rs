@@ -152,6 +152,7 @@ pub(crate) fn service(number: u8, name: &str, ports: Vec<PortSpec>) -> Service {
         data: BTreeMap::new(),
         addresses: BTreeMap::new(),
         replica_addresses: BTreeMap::new(),
+        kind: None,
         replaced_spec: None,
         is_unwritten: false,
         sleep_state: None,

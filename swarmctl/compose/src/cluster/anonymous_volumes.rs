@@ -4,15 +4,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use swarm_model::{Mount, MountKind, OnNodeLoss, ServiceMode, ServiceSpec, UpdateOrder};
+use swarm_model::{Mount, MountKind, OnNodeLoss, ServiceMode, ServiceSpec, SystemFields, UpdateOrder};
 
 use super::local_files::is_within;
 use super::{Note, NoteSubject, Stack, StackService, Volume, volumes_from};
 use crate::error::Error;
 use crate::hash::fnv1a;
 
-/// The label of a named volume that replaces an anonymous one. Its value is the service's name.
-pub const ANONYMOUS_LABEL: &str = swarm_model::Stack::ANONYMOUS_LABEL;
 /// The maximum length of a volume name before its hash. Volume names have at most 100 characters.
 const MAX_PREFIX_CHARS: usize = 80;
 
@@ -83,9 +81,9 @@ impl Stack {
     /// Sets the service's mounts, and names each anonymous volume. `declared` has the image's `VOLUME` paths.
     fn name_anonymous_volumes(&mut self, name: &str, mut mounts: Vec<Mount>, declared: &[String]) {
         let Some(StackService { spec, .. }) = self.services.get_mut(name) else { return };
-        let mut labels: BTreeMap<_, _> = [(ANONYMOUS_LABEL.to_owned(), spec.name.clone())].into();
-        let origin = spec.labels.get_key_value(swarm_model::Stack::ORIGIN_LABEL);
-        labels.extend(origin.map(|(key, value)| (key.clone(), value.clone())));
+        let mut labels = BTreeMap::new();
+        labels.set_anonymous_owner(Some(&spec.name));
+        labels.set_origin(spec.labels.origin());
         let mut notes = Vec::new();
         for mount in &mut mounts {
             let MountKind::Anonymous { no_copy } = mount.kind else { continue };
@@ -93,7 +91,7 @@ impl Stack {
             notes.push(format!("{} is stored in the volume {volume}", mount.target));
             let mut labels = labels.clone();
             if !declared.iter().any(|path| normalize_path(path) == normalize_path(&mount.target)) {
-                labels.insert(swarm_model::Stack::COMPOSE_ONLY_LABEL.to_owned(), "true".to_owned());
+                labels.set_compose_only(true);
             }
             self.volumes.insert(volume.clone(), Volume { labels, ..Volume::default() });
             mount.kind = MountKind::Volume { name: volume, no_copy, subpath: String::new() };
@@ -138,7 +136,7 @@ impl Stack {
 
 impl Volume {
     fn is_anonymous(&self) -> bool {
-        self.labels.contains_key(ANONYMOUS_LABEL)
+        self.labels.anonymous_owner().is_some()
     }
 }
 

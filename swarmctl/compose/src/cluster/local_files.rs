@@ -5,7 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use swarm_model::{FileKey, FileKind, FileTarget, FileUse, Mount, MountKind, check_volume_name};
+use swarm_model::{
+    FileKey, FileKind, FileTarget, FileUse, Mount, MountKind, SystemFields, check_volume_name,
+};
 
 use super::draft::{LocalMount, ServiceDraft};
 use super::local_tree::{LocalTree, MountedPath};
@@ -157,7 +159,7 @@ fn add_volume(
     let path = entry.enclosing_volume.as_ref().map_or(&entry.path, |outer| &outer.path);
     let name = object_name(&project.project_name, path);
     let volume = stack.volumes.entry(name.clone()).or_default();
-    volume.labels.insert(swarm_model::Stack::PATH_LABEL.to_owned(), display_path(path));
+    volume.labels.set_project_path(Some(&display_path(path)));
     let (subpath, text) = match (&entry.kind, &entry.enclosing_volume) {
         (local, Some(outer)) => {
             volume.seed_path = Some(outer.source.clone());

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_model::{
     ContainerSpec, FileKind, Mount, MountKind, RedirectTarget, Route, RouteRules, RouteTls, ServiceMode,
-    ServiceSpec, SleepPolicy, TaskSpec,
+    ServiceSpec, SleepPolicy, SystemFields, TaskSpec,
 };
 
 use super::{Note, NoteSubject, Stack, StackService};
@@ -172,7 +172,7 @@ fn derive_service(spec: &mut ServiceSpec, preview: &Preview, notes: &mut Notes) 
         notes.push(("labels", text.to_owned()));
     }
     labels.insert(swarm_model::Stack::LABEL.to_owned(), preview.stack());
-    labels.insert(swarm_model::Preview::LABEL.to_owned(), preview.name.clone());
+    labels.set_preview(Some(&preview.name));
     *mode = match *mode {
         ServiceMode::Replicated { replicas } => ServiceMode::Replicated { replicas: replicas.min(1) },
         ServiceMode::Global => ServiceMode::Replicated { replicas: 1 },

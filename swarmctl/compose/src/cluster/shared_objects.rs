@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
-use swarm_model::{FileKind, LocalVolume, MountKind, NetworkSpec};
+use swarm_model::{FileKind, LocalVolume, MountKind, NetworkSpec, SystemFields};
 
 use super::draft::{read_pairs, text};
 use super::key_support::{
@@ -27,9 +27,6 @@ pub struct SharedObjects {
     /// The result of [`Project::service_names`].
     pub service_names: BTreeMap<String, String>,
 }
-
-/// The label of a secret whose content is the output of a command.
-pub const SECRET_COMMAND_LABEL: &str = "swarm.secret.command";
 
 const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 const ENCRYPTED_OPTION: &str = "encrypted";
@@ -149,7 +146,7 @@ fn read_files(
         apply(FILE_RULES, node, &mut file, &format!("{key}.{name}"), &mut stack.notes).map_err(within)?;
         if let Some(output) = project.secret_outputs.get(name).filter(|_| kind == FileKind::Secret) {
             file.content = Content::CommandOutput(output.clone());
-            file.labels.insert(SECRET_COMMAND_LABEL.to_owned(), "true".to_owned());
+            file.labels.set_from_command(true);
         } else if let Some(variable) = node.get("environment").filter(|_| node.get("#value").is_none()) {
             let variable = text(variable);
             let error = node.error(format!("requires a value for the variable {variable}"));

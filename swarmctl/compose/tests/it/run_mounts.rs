@@ -45,11 +45,9 @@ fn each_kind_of_source_is_translated_like_a_mount_in_the_files() {
         let added: Vec<_> = mounts.iter().filter(|it| it.target == project.run_mounts[0].target).collect();
         let [added] = added[..] else { panic!("{mount}: {mounts:?}") };
         let found = match &added.kind {
-            MountKind::Volume { name, .. } => stack
-                .volumes
-                .get(name)
-                .and_then(|it| it.labels.get(swarm_model::Stack::PATH_LABEL))
-                .unwrap_or(name),
+            MountKind::Volume { name, .. } => {
+                stack.volumes.get(name).and_then(|it| it.labels.get("swarm.path")).unwrap_or(name)
+            }
             MountKind::Bind { source, .. } => source,
             other => panic!("{mount}: {other:?}"),
         };

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 use swarm_docker::to_docker::{familiar_name, split_tag};
-use swarm_model::Stack;
+use swarm_model::{Stack, SystemFields};
 use swarm_proto::v1;
 
 use super::deployed::{DeployedServices, task_name};
@@ -101,7 +101,7 @@ pub async fn list_projects(client: &Client, args: &ComposeLsArgs) -> Result<()> 
     for (service, spec) in services.iter().filter_map(|service| Some((service, service.spec.as_ref()?))) {
         let Some(name) = spec.labels.get(Stack::LABEL) else { continue };
         let summary = projects.entry(name).or_default();
-        if let Some((_host, file)) = spec.labels.get(Stack::ORIGIN_LABEL).and_then(|it| it.split_once(':')) {
+        if let Some((_host, file)) = spec.labels.origin().and_then(|it| it.split_once(':')) {
             summary.file = file;
         }
         if service.asleep {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
-use swarm_model::{Preview, Scope, Stack};
+use swarm_model::{Stack, SystemFields};
 use swarm_proto::v1;
 
 use crate::cli::{
@@ -71,13 +71,12 @@ pub async fn run(client: &Client, project: ProjectArgs, args: &ComposeRunArgs) -
 /// Makes the one-off service of a preview expire with it, also if `swarmctl` is killed. With the stack's label, `up`
 /// would treat the service as an orphan.
 fn preview_labels(template: &BTreeMap<String, String>) -> BTreeMap<String, String> {
-    match (template.get(Preview::LABEL), template.get(Stack::LABEL)) {
-        (Some(preview), Some(stack)) => BTreeMap::from([
-            (Preview::LABEL.to_owned(), preview.clone()),
-            (Scope::OWNER_LABEL.to_owned(), stack.clone()),
-        ]),
-        _ => BTreeMap::new(),
+    let mut labels = BTreeMap::new();
+    if let (Some(preview), Some(stack)) = (template.preview(), template.get(Stack::LABEL)) {
+        labels.set_preview(Some(preview));
+        labels.set_scope_owner(Some(stack));
     }
+    labels
 }
 
 fn one_off_task(mut task: v1::TaskSpec, command: &[String], args: &ComposeRunArgs) -> v1::TaskSpec {

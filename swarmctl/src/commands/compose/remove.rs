@@ -1,6 +1,6 @@
 //! `compose rm`: removes stopped services and, only with `--volumes`, their anonymous volumes.
 
-use swarm_model::Stack;
+use swarm_model::SystemFields;
 use swarm_proto::v1;
 
 use super::deployed::DeployedServices;
@@ -47,7 +47,7 @@ async fn is_stopped(client: &Client, service: &v1::Service) -> Result<bool> {
 async fn anonymous_volumes(client: &Client, services: &[String]) -> Result<Vec<String>> {
     let volumes = client.volumes().list(v1::ListVolumesRequest {}).await?.into_inner().volumes;
     let is_exclusive = |volume: &v1::Volume| {
-        let owner = volume.labels.get(Stack::ANONYMOUS_LABEL).filter(|owner| volume.services.contains(owner));
+        let owner = volume.labels.anonymous_owner().filter(|owner| volume.services.contains(owner));
         owner.is_some() && volume.services.iter().all(|user| services.contains(user))
     };
     Ok(volumes.into_iter().filter(is_exclusive).map(|volume| volume.name).collect())

@@ -1,7 +1,7 @@
 //! `stack rm` and `down`. For `down`, a missing stack is not an error, and `-v` still deletes its volumes.
 
 use swarm_compose::Project;
-use swarm_model::Stack;
+use swarm_model::{Stack, SystemFields};
 use swarm_proto::{SCOPED_TRAILER, v1};
 
 use crate::cli::{DownArgs, ProjectArgs, WaitArgs};
@@ -59,12 +59,10 @@ async fn volumes_of(client: &Client, stack: &str) -> Result<Vec<v1::Volume>> {
 /// Deletes the stack's anonymous and declared volumes, but not external ones or copies of project paths.
 async fn delete_volumes(client: &Client, stack: &str, args: &DownArgs) -> Result<Vec<v1::Volume>> {
     let mut volumes = volumes_of(client, stack).await?;
-    volumes.retain(|volume| !volume.labels.contains_key(Stack::PATH_LABEL));
+    volumes.retain(|volume| volume.labels.project_path().is_none());
     if !volumes.is_empty() && has_compose_files(&args.project)? {
         let project = project::open(&args.project)?;
-        volumes.retain(|it| {
-            it.labels.contains_key(Stack::ANONYMOUS_LABEL) || declares_volume(&project, &it.name)
-        });
+        volumes.retain(|it| it.labels.anonymous_owner().is_some() || declares_volume(&project, &it.name));
     }
     for volume in volumes.iter().filter(|it| !it.removed) {
         client
@@ -88,8 +86,9 @@ fn has_compose_files(args: &ProjectArgs) -> Result<bool> {
         return Ok(true);
     }
     let start = std::env::current_dir()?.join(args.project_directory.as_deref().unwrap_or_default());
-    let names = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
-    Ok(start.ancestors().any(|directory| names.iter().any(|name| directory.join(name).exists())))
+    Ok(start
+        .ancestors()
+        .any(|directory| Stack::COMPOSE_FILES.iter().any(|name| directory.join(name).exists())))
 }
 
 pub async fn remove(client: &Client, name: &str, volumes: bool, purge: bool, wait: &WaitArgs) -> Result<()> {

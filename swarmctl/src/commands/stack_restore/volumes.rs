@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use swarm_model::Stack;
+use swarm_model::{Stack, SystemFields};
 use swarm_proto::v1;
 use swarm_proto::v1::mount::Kind;
 
@@ -90,7 +90,7 @@ impl Inventory {
         if volume.unregistered || volume.scope() == v1::VolumeScope::PerNode {
             return Err("it is a per-node or per-slot volume; use swarmctl volume restore".to_owned());
         }
-        if let Some(path) = volume.labels.get(Stack::PATH_LABEL).filter(|_| self.is_only_read(volume)) {
+        if let Some(path) = volume.labels.project_path().filter(|_| self.is_only_read(volume)) {
             return Err(format!(
                 "services only read the project path {path}; to restore it: swarmctl volume restore --force {}",
                 volume.name

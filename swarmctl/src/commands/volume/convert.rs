@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-use swarm_model::Stack;
+use swarm_model::{Stack, SystemFields};
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 
@@ -64,7 +64,7 @@ fn project_path(volume: &v1::Volume) -> Result<PathBuf> {
     };
     let path = volume
         .labels
-        .get(Stack::PATH_LABEL)
+        .project_path()
         .ok_or_else(|| path_required("it was not created from a project path"))?;
     if let Some((below, home)) = path.strip_prefix("~/").zip(std::env::home_dir()) {
         return Ok(home.join(below));

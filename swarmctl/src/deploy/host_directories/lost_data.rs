@@ -6,15 +6,13 @@ use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
 use swarm_compose::cluster::ProjectPath;
+use swarm_model::SystemFields;
 use swarm_proto::v1;
 
 use crate::client::Client;
 use crate::deploy::directory_stats::{DirectoryStats, content_digest};
 use crate::failure::{Failure, Result};
 use crate::services::list_for_service;
-
-/// A volume label: the mount point of the file system on which the volume's host path was created.
-pub const MOUNT_POINT_LABEL: &str = "swarm.path.mount-point";
 
 /// The mount point of the file system that has the path, or its nearest existing ancestor.
 pub fn mount_point(path: &Path) -> Option<PathBuf> {
@@ -37,7 +35,7 @@ pub fn check_missing_directory(
         nearest.is_some_and(|it| it.starts_with(disk))
             && mount_point(Path::new(disk)).is_some_and(|it| it != Path::new(disk))
     };
-    let (cause, fix) = match volume.labels.get(MOUNT_POINT_LABEL).filter(is_unmounted) {
+    let (cause, fix) = match volume.labels.mount_point().filter(is_unmounted) {
         Some(disk) => {
             (format!("it was on the file system at {disk}, which is not mounted"), "mount that file system")
         }
@@ -161,7 +159,7 @@ mod tests {
         for (recorded, is_running, is_accepted) in
             [(&mounted, false, true), (&mounted, true, false), (&disk, false, false)]
         {
-            let labels = [(MOUNT_POINT_LABEL.to_owned(), recorded.display().to_string())].into();
+            let labels = [("swarm.path.mount-point".to_owned(), recorded.display().to_string())].into();
             let volume = v1::Volume { labels, ..Default::default() };
             let is_ok = check_missing_directory(&source, &data(), &volume, is_running).is_ok();
             assert_eq!(is_ok, is_accepted, "{recorded:?}");

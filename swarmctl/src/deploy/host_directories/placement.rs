@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use swarm_compose::cluster::{ProjectPath, Stack};
-use swarm_model::{FileTarget, Mount, MountKind, OnNodeLoss, Scope, ServiceMode, ServiceSpec, UpdateOrder};
+use swarm_model::{
+    FileTarget, Mount, MountKind, OnNodeLoss, Scope, ServiceMode, ServiceSpec, SystemFields, UpdateOrder,
+};
 use swarm_proto::v1;
 
 use crate::client::Client;
@@ -184,7 +186,7 @@ impl ClusterSnapshot {
         let mounted = || {
             let is_mounted = |it: &&v1::Volume| {
                 it.services.contains(name)
-                    || it.labels.get(swarm_model::Stack::ANONYMOUS_LABEL) == Some(name)
+                    || it.labels.anonymous_owner() == Some(name)
                     || spec.task.container.volumes().any(|volume_names| volume_names == it.name)
             };
             volumes.values().filter(is_mounted)

@@ -4,12 +4,11 @@ use std::fs::File;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use bytes::Bytes;
-use swarm_compose::cluster::SECRET_COMMAND_LABEL;
 use swarm_compose::text_file;
-use swarm_model::Stack;
+use swarm_model::{Stack, SystemFields};
 use swarm_proto::v1;
 
-use super::plan::{LocalFile, SOURCE_LABEL, ServicePlan};
+use super::plan::{LocalFile, ServicePlan};
 use super::read_failure;
 use crate::client::Client;
 use crate::deploy::seed_volumes::display_path;
@@ -83,7 +82,7 @@ pub async fn changed_files(client: &Client, plans: &[ServicePlan]) -> Result<Vec
         for file in plan.kept_files.iter().chain(&plan.added_files) {
             let Some(object) = get(client, &file.file_use).await? else { continue };
             // The local file is the command's input, such as an encrypted file, and not the secret's content.
-            if object.labels.contains_key(SECRET_COMMAND_LABEL) {
+            if object.labels.is_from_command() {
                 continue;
             }
             let content = match read(&file.path) {
@@ -143,7 +142,7 @@ fn may_replace(object: &v1::FileObject, file: &LocalFile) -> bool {
     let Some(source) = &file.declared_source else { return true };
     let newest = object.versions.last().map_or(0, |version| version.created_at);
     let modified = std::fs::metadata(&file.path).and_then(|metadata| metadata.modified());
-    let reason = if object.labels.get(SOURCE_LABEL) != Some(source) {
+    let reason = if object.labels.source_path() != Some(source) {
         "it may have been deployed from another file"
     } else if modified.is_ok_and(|at| at < UNIX_EPOCH + Duration::from_micros(newest)) {
         "it is newer than the local file"

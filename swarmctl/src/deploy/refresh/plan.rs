@@ -7,22 +7,19 @@ use std::path::Path;
 
 use swarm_compose::Project;
 use swarm_compose::cluster::{self, Content};
-use swarm_model::FileKind;
+use swarm_model::{FileKind, SystemFields};
 use swarm_proto::v1;
 
 use super::container_spec_of;
 use crate::client::Client;
 use crate::failure::Result;
 
-/// A label on a declared secret or config: the project file that its content came from.
-pub const SOURCE_LABEL: &str = "swarm.path.source";
-
 /// A service's reference to a secret or config, and the corresponding local file.
 #[derive(Debug, Clone)]
 pub struct LocalFile {
     pub file_use: v1::FileUse,
     pub path: String,
-    /// The value for [`SOURCE_LABEL`]. `None` for an uploaded file.
+    /// The value for [`SystemFields::source_path`]. `None` for an uploaded file.
     pub declared_source: Option<String>,
 }
 
@@ -181,9 +178,9 @@ pub async fn record_sources(client: &Client, project: &Project, stack: &mut clus
         let deployed = client.files().list(request).await?.into_inner().files;
         for ((_, name), file) in declared {
             let is_unlabelled =
-                deployed.iter().any(|it| it.name == *name && !it.labels.contains_key(SOURCE_LABEL));
+                deployed.iter().any(|it| it.name == *name && it.labels.source_path().is_none());
             if let (Content::Path(path), false) = (&file.content, is_unlabelled) {
-                file.labels.insert(SOURCE_LABEL.to_owned(), source_label(project, path));
+                file.labels.set_source_path(Some(&source_label(project, path)));
             }
         }
     }

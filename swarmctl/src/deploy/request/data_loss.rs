@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
-use swarm_compose::cluster::{self, ANONYMOUS_LABEL};
-use swarm_model::{MountKind, ServiceMode, ServiceSpec};
+use swarm_compose::cluster;
+use swarm_model::{MountKind, ServiceMode, ServiceSpec, SystemFields};
 use swarm_proto::v1;
 
 use crate::client::Client;
@@ -24,7 +24,7 @@ struct VolumeReplacement {
 /// Fails if `service`, whose image could not be read because of `error`, would leave one of its volumes unmounted.
 pub fn check_all_mounted(service: &ServiceSpec, volumes: &Volumes, error: &str) -> Result<()> {
     let is_left_out = |volume: &&v1::Volume| {
-        volume.labels.get(ANONYMOUS_LABEL) == Some(&service.name)
+        volume.labels.anonymous_owner() == Some(&service.name)
             && volume.last_unmount.is_none()
             && !service.task.container.volumes().any(|name| name == volume.name)
     };
@@ -79,7 +79,7 @@ async fn find_replacements(
     let container = current.task.as_ref().and_then(|task| task.container.as_ref());
     let (Some(desired), Some(container)) = (desired, container) else { return Ok(Vec::new()) };
     let is_new = |name: &String| {
-        let owner = stack.volumes.get(name).and_then(|volume| volume.labels.get(ANONYMOUS_LABEL));
+        let owner = stack.volumes.get(name).and_then(|volume| volume.labels.anonymous_owner());
         owner == Some(&desired.name) && !volumes.contains_key(name)
     };
     let mut new = Vec::new();

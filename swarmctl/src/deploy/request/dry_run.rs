@@ -5,7 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use swarm_compose::cluster::{self, ANONYMOUS_LABEL};
+use swarm_compose::cluster;
+use swarm_model::SystemFields;
 use swarm_proto::v1;
 
 use super::{data_loss, empty_volumes};
@@ -89,8 +90,7 @@ async fn anonymous_mounts(client: &Client, volumes: &Volumes) -> Result<Anonymou
     for spec in services.into_iter().filter_map(|service| service.spec) {
         for mount in spec.task.into_iter().filter_map(|task| task.container).flat_map(|it| it.mounts) {
             if let Some(v1::mount::Kind::VolumeName(name)) = mount.kind
-                && volumes.get(&name).and_then(|volume| volume.labels.get(ANONYMOUS_LABEL))
-                    == Some(&spec.name)
+                && volumes.get(&name).and_then(|volume| volume.labels.anonymous_owner()) == Some(&spec.name)
             {
                 mounted.entry(spec.name.clone()).or_default().insert(mount.target, name);
             }

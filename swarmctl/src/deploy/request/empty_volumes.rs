@@ -4,7 +4,7 @@
 
 use std::io;
 
-use swarm_model::Stack;
+use swarm_model::{Stack, SystemFields};
 use swarm_proto::v1;
 
 use crate::client::Client;
@@ -44,7 +44,7 @@ pub async fn send_dry_run(
 fn may_be_empty_and_unmounted(volume: &v1::Volume, request: &v1::DeployStackRequest) -> bool {
     let Some(spec) = &request.spec else { return false };
     volume.labels.get(Stack::LABEL) == Some(&spec.name)
-        && [Stack::ANONYMOUS_LABEL, Stack::PATH_LABEL].iter().any(|label| volume.labels.contains_key(*label))
+        && (volume.labels.anonymous_owner().is_some() || volume.labels.project_path().is_some())
         && !volume.owner_id.is_empty()
         && spec.volumes.iter().all(|declared| declared.name != volume.name)
         && !request.unmount_volumes.contains(&volume.name)

@@ -44,7 +44,7 @@ async fn output_replaces_secrets_of_services_and_builds_and_unused_commands_do_n
     let stack = Stack::new(&project, &|_: &str, _: bool| LocalPathKind::Missing).unwrap();
     let file = |kind| &stack.files[&(kind, "shop_db".to_owned())];
     assert_eq!(file(FileKind::Secret).content, Content::CommandOutput(b"a=\xff\n".to_vec()));
-    assert!(file(FileKind::Secret).labels.contains_key(SECRET_COMMAND_LABEL));
+    assert!(file(FileKind::Secret).labels.contains_key("swarm.secret.command"));
     assert_eq!(file(FileKind::Config).content, Content::Text("plain".to_owned()));
     let build = stack.services["web"].build.as_ref().unwrap();
     assert_eq!(build.secrets["npm"], Content::CommandOutput(b"token".to_vec()));
@@ -84,12 +84,12 @@ fn a_secret_that_came_from_a_command_requires_a_command_again() {
     };
     let check =
         |commands: &[&str], deployed: &[_]| check_sources(&project(), &args(commands), deployed).is_ok();
-    assert!(!check(&[], &deployed("shop_db", SECRET_COMMAND_LABEL)));
-    assert!(!check(&["npm=x"], &deployed("shop_db", SECRET_COMMAND_LABEL)));
-    assert!(check(&["db=x"], &deployed("shop_db", SECRET_COMMAND_LABEL)));
+    assert!(!check(&[], &deployed("shop_db", "swarm.secret.command")));
+    assert!(!check(&["npm=x"], &deployed("shop_db", "swarm.secret.command")));
+    assert!(check(&["db=x"], &deployed("shop_db", "swarm.secret.command")));
     assert!(check(&[], &deployed("shop_db", "other")));
-    assert!(check(&[], &deployed("shop_s3", SECRET_COMMAND_LABEL)));
-    assert!(check(&[], &deployed("shared", SECRET_COMMAND_LABEL)));
+    assert!(check(&[], &deployed("shop_s3", "swarm.secret.command")));
+    assert!(check(&[], &deployed("shared", "swarm.secret.command")));
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use swarm_model::Stack;
+use swarm_model::SystemFields;
 use swarm_proto::v1;
 
 use super::list_volumes;
@@ -20,7 +20,7 @@ pub struct VolumeAdvice<'a> {
 impl VolumeAdvice<'_> {
     /// The path as the Compose file writes it, e.g. `./data`.
     pub fn path(&self) -> &str {
-        self.volume.labels.get(Stack::PATH_LABEL).map_or("the project path", String::as_str)
+        self.volume.labels.project_path().map_or("the project path", String::as_str)
     }
 
     /// Describes where the data is, e.g. `volume shop.data on node a`.

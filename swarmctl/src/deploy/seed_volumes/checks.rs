@@ -1,7 +1,7 @@
 //! Rejects deployments that would hide or lose the data of a volume.
 
 use swarm_compose::cluster;
-use swarm_model::{Mount, MountKind, Stack};
+use swarm_model::{Mount, MountKind, SystemFields};
 use swarm_proto::v1;
 
 use super::mirror::is_only_read;
@@ -25,7 +25,7 @@ pub fn check_external(stack: &cluster::Stack, existing: &Volumes) -> Result<()> 
 /// Fails if uploading a local file would hide the data that a service has written to its copy in a volume.
 pub async fn check_hidden_data(client: &Client, stack: &cluster::Stack, existing: &Volumes) -> Result<()> {
     for volume in stack.files.keys().filter_map(|(_, name)| existing.get(name)) {
-        let (name, Some(path)) = (&volume.name, volume.labels.get(Stack::PATH_LABEL)) else { continue };
+        let (name, Some(path)) = (&volume.name, volume.labels.project_path()) else { continue };
         if is_filled(volume) || has_entry(client, volume, |size| size > 0).await? {
             return Err(Failure::failed(format!("the local file {path} would hide the data in volume {name}"))
                 .cause("a service has written to its copy of the file, which is stored in that volume")

@@ -8,7 +8,7 @@ use std::io::{self, BufReader, Read, Seek};
 use std::path::{Path, PathBuf};
 
 use swarm_compose::cluster;
-use swarm_model::Stack;
+use swarm_model::{Stack, SystemFields};
 use swarm_proto::v1;
 
 use super::advice::{VolumeAdvice, format_paths};
@@ -18,7 +18,7 @@ use super::record::UploadRecord;
 use super::snapshot::{Comparison, Snapshot, UploadedHashes};
 use super::stamp::{PathScan, Uploader};
 use super::volume_mounts::{self, VolumeMount, are_idle};
-use super::{UPLOAD_DIGEST_LABEL, VolumeSeed, Volumes, Workspace, uploaded_volumes};
+use super::{VolumeSeed, Volumes, Workspace, uploaded_volumes};
 use crate::client::Client;
 use crate::deploy::directory_stats::{MAX_COMPARED_BYTES, MAX_COMPARED_FILES, content_digest};
 use crate::failure::{Failure, Result};
@@ -172,7 +172,7 @@ impl SyncedPath<'_> {
 
     /// Whether the path has the content of the first upload. `None` if it is, or was, too large to compare.
     fn matches_first_upload(&self) -> Option<bool> {
-        let first = self.volume.labels.get(UPLOAD_DIGEST_LABEL)?;
+        let first = self.volume.labels.upload_digest()?;
         let now = content_digest(self.path()).ok()??;
         Some(now == *first && self.desired.missing_directories.is_empty())
     }

@@ -5,22 +5,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use swarm_model::SystemFields;
 use swarm_proto::v1;
 
-use super::FILES_LABEL;
 use super::snapshot::UploadedHashes;
 use super::stamp::UploadStamp;
 use crate::client::Client;
 use crate::failure::Result;
-
-/// A label on a volume and on the config that records its last upload. The value is an encoded [`UploadStamp`].
-pub const STAMP_LABEL: &str = "swarm.path.stamp";
-/// A label on a config that lists the uploaded files: the creation time of its volume.
-///
-/// The config does not apply to a later volume of the same name.
-const VOLUME_CREATED_LABEL: &str = "swarm.volume.created";
-/// Replaces [`VOLUME_CREATED_LABEL`] on a config without a file list, so that older clients ignore the config.
-const UNLISTED_LABEL: &str = "swarm.volume.unlisted";
 
 pub struct UploadRecord {
     /// The uploaded files. `None` for a single file, a large directory, or an upload by an old release.
@@ -32,7 +23,7 @@ pub struct UploadRecord {
 
 impl UploadRecord {
     pub fn first(volume: &v1::Volume) -> Self {
-        let hashes = volume.labels.get(FILES_LABEL).map(|text| UploadedHashes::decode(text.as_bytes()));
+        let hashes = volume.labels.upload_hashes().map(|text| UploadedHashes::decode(text.as_bytes()));
         Self::new(hashes, &volume.labels, created_at(volume))
     }
 
@@ -43,10 +34,10 @@ impl UploadRecord {
             Err(status) if status.code() == tonic::Code::NotFound => return Ok(first),
             config => config?.into_inner(),
         };
-        let listed = config.labels.get(VOLUME_CREATED_LABEL);
-        let Some(created) = listed.or(config.labels.get(UNLISTED_LABEL)) else { return Ok(first) };
+        let listed = config.labels.listed_volume_micros();
+        let Some(created) = listed.or(config.labels.unlisted_volume_micros()) else { return Ok(first) };
         let meta = config.meta.unwrap_or_default();
-        let record = if *created == created_at(volume).to_string() {
+        let record = if created == created_at(volume) {
             let hashes = listed.map(|_| UploadedHashes::decode(&config.content));
             Self::new(hashes, &config.labels, meta.updated_at)
         } else {
@@ -55,29 +46,29 @@ impl UploadRecord {
         Ok(Self { version: Some(meta.version), ..record })
     }
 
-    /// Creates a record. If an older client stored no [`STAMP_LABEL`], `written_micros` is used as the upload time.
+    /// Creates a record. If an older client stored no stamp, `written_micros` is used as the upload time.
     fn new(
         uploaded_hashes: Option<UploadedHashes>,
         labels: &BTreeMap<String, String>,
         written_micros: u64,
     ) -> Self {
-        let stamp = labels.get(STAMP_LABEL).and_then(|text| UploadStamp::decode(text)).unwrap_or_else(|| {
-            UploadStamp {
+        let stamp =
+            labels.upload_stamp().and_then(|text| UploadStamp::decode(text)).unwrap_or_else(|| UploadStamp {
                 taken_at: Duration::from_micros(written_micros),
                 has_files: uploaded_hashes != Some(UploadedHashes::default()),
                 ..UploadStamp::default()
-            }
-        });
+            });
         Self { uploaded_hashes, stamp, version: None }
     }
 
     pub async fn save(&self, client: &Client, volume: &v1::Volume) -> Result<()> {
         let (kind, name) = (v1::FileKind::Config as i32, volume.name.clone());
-        let created = if self.uploaded_hashes.is_some() { VOLUME_CREATED_LABEL } else { UNLISTED_LABEL };
-        let labels = BTreeMap::from([
-            (created.to_owned(), created_at(volume).to_string()),
-            (STAMP_LABEL.to_owned(), self.stamp.encode()),
-        ]);
+        let mut labels = BTreeMap::new();
+        labels.set_upload_stamp(Some(&self.stamp.encode()));
+        match self.uploaded_hashes {
+            Some(_) => labels.set_listed_volume_micros(Some(created_at(volume))),
+            None => labels.set_unlisted_volume_micros(Some(created_at(volume))),
+        }
         let content = self.uploaded_hashes.as_ref().map(UploadedHashes::encode).unwrap_or_default().into();
         if let Some(version) = self.version {
             let content = Some(content);

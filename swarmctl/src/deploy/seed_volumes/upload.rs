@@ -5,15 +5,14 @@ use std::io;
 use std::path::Path;
 use std::time::Instant;
 
-use swarm_model::Stack;
+use swarm_model::{Stack, SystemFields};
 use swarm_proto::v1;
 
 use super::archive::{PROGRESS_INTERVAL, UploadProgress, pack};
-use super::record::{self, STAMP_LABEL};
 use super::snapshot::{Snapshot, UploadedHashes};
 use super::{
-    DELETION_TIMEOUT, FILES_LABEL, POLL_INTERVAL, UPLOAD_DIGEST_LABEL, VolumeSeed, Volumes, describe_source,
-    display_path, is_missing, list_volumes, read_failure,
+    DELETION_TIMEOUT, POLL_INTERVAL, VolumeSeed, Volumes, describe_source, display_path, is_missing,
+    list_volumes, read_failure, record,
 };
 use crate::client::Client;
 use crate::deploy::directory_stats::content_digest;
@@ -31,8 +30,8 @@ pub async fn fill_volumes(
         volume.labels.insert(Stack::LABEL.to_owned(), spec.name.clone());
         let labels = content_labels(Path::new(&path), &missing_directories);
         volume.labels.extend(labels.map_err(|error| read_failure(&path, &error))?);
-        volume.labels.insert(STAMP_LABEL.to_owned(), stamp.encode());
-        let uploaded = volume.labels.get(FILES_LABEL).map(|text| UploadedHashes::decode(text.as_bytes()));
+        volume.labels.set_upload_stamp(Some(&stamp.encode()));
+        let uploaded = volume.labels.upload_hashes().map(|text| UploadedHashes::decode(text.as_bytes()));
         let name = volume.name.clone();
         let existing = list_volumes(client).await?;
         // The volume already exists if an earlier upload was interrupted.
@@ -89,8 +88,7 @@ pub fn import_request(spec: &v1::StackSpec, volume: &str, existing: &Volumes) ->
 fn is_outdated(current: &v1::Volume, desired: &v1::CreateVolumeRequest) -> bool {
     let is_empty = current.services.is_empty() && current.copies.iter().all(|copy| copy.bytes == Some(0));
     let is_untouched = current.warm_copies == 0 && current.backups.is_none();
-    let digest = |labels: &BTreeMap<String, String>| labels.get(UPLOAD_DIGEST_LABEL).cloned();
-    is_empty && is_untouched && digest(&current.labels) != digest(&desired.labels)
+    is_empty && is_untouched && current.labels.upload_digest() != desired.labels.upload_digest()
 }
 
 /// Removes and recreates an empty volume. Creation is retried until the nodes have deleted the old volume.
@@ -108,11 +106,16 @@ async fn recreate_volume(client: &Client, volume: v1::CreateVolumeRequest) -> Re
 }
 
 /// Returns volume labels with hashes of the content, from which later deployments detect local edits.
-fn content_labels(path: &Path, missing_directories: &BTreeSet<String>) -> io::Result<Vec<(String, String)>> {
+fn content_labels(
+    path: &Path,
+    missing_directories: &BTreeSet<String>,
+) -> io::Result<BTreeMap<String, String>> {
     let digest = if is_missing(path) { None } else { content_digest(path)? };
     let snapshot = if path.is_file() { None } else { Snapshot::from_directory(path, missing_directories)? };
-    let files = snapshot.map(|snapshot| (FILES_LABEL.to_owned(), snapshot.hashes().encode()));
-    Ok(digest.map(|digest| (UPLOAD_DIGEST_LABEL.to_owned(), digest)).into_iter().chain(files).collect())
+    let mut labels = BTreeMap::new();
+    labels.set_upload_digest(digest.as_ref());
+    labels.set_upload_hashes(snapshot.map(|it| it.hashes().encode()).as_ref());
+    Ok(labels)
 }
 
 /// Returns the volumes that are mounted together with `volume`, transitively, and their services' constraints.
@@ -167,7 +170,7 @@ mod tests {
     /// Regression test: `up` advised removing a volume that it had just filled.
     #[test]
     fn volume_of_an_interrupted_upload_is_recreated_if_the_content_changed() {
-        let labels = |digest: &str| BTreeMap::from([(UPLOAD_DIGEST_LABEL.to_owned(), digest.to_owned())]);
+        let labels = |digest: &str| BTreeMap::from([("swarm.path.digest".to_owned(), digest.to_owned())]);
         let current = v1::Volume { labels: labels("1"), ..Default::default() };
         let desired = |digest: &str| v1::CreateVolumeRequest { labels: labels(digest), ..Default::default() };
         assert!(is_outdated(&current, &desired("2")) && !is_outdated(&current, &desired("1")));

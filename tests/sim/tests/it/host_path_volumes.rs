@@ -217,9 +217,7 @@ fn a_rollback_does_not_recreate_a_removed_host_path_as_an_empty_volume() {
     for name in [VOLUME_NAME, "shop.next"] {
         let mut stack = shop(host_path(home, &format!("/srv/{name}")));
         stack.volumes[0].name = name.to_owned();
-        stack.volumes[0]
-            .labels
-            .insert(swarm_model::Stack::HOST_PATH_LABEL.to_owned(), "directory".to_owned());
+        stack.volumes[0].labels.insert("swarm.path.host".to_owned(), "directory".to_owned());
         stack.services[0].update.order = Some(swarm_model::UpdateOrder::StartFirst);
         let mount = &mut stack.services[0].task.container.mounts[0];
         (mount.kind, mount.read_only) = (swarm_model::MountKind::volume(name.to_owned()), true);

@@ -8,8 +8,7 @@ use swarm_manager_core::api::{
     CreateNetwork, GetNetwork, GetNodeRegistries, RecordTaskAccess, RemoveNetwork, UpdateService,
 };
 use swarm_model::{
-    Actor, NetworkSpec, OperatorRole, Principal, RestartCondition, STANDALONE_LABEL, ServiceSpec,
-    StaticAddress,
+    Actor, NetworkSpec, OperatorRole, Principal, RestartCondition, ServiceSpec, StaticAddress,
 };
 use swarm_sim::script::{TestWorld, specs};
 
@@ -17,7 +16,7 @@ const FIXED: Ipv4Addr = Ipv4Addr::new(10, 9, 0, 77);
 
 fn standalone(name: &str) -> ServiceSpec {
     let mut spec = specs::service(name, 1);
-    spec.labels.insert(STANDALONE_LABEL.to_owned(), "keep".to_owned());
+    spec.labels.insert("swarm.docker-container".to_owned(), "keep".to_owned());
     spec.task.restart.in_place = true;
     spec.update.order = Some(swarm_model::UpdateOrder::StopFirst);
     spec

@@ -391,7 +391,7 @@ fn a_container_needs_its_port_and_static_address_only_when_it_starts() {
     let mut world = TestWorld::with_agents(205, 1, 2);
     create_network(&mut world, "app", Some("10.9.0.0/24"));
     let container = |name: &str, stopped| {
-        let (key, value) = ServiceSpec::KEPT_CONTAINER_LABEL;
+        let (key, value) = ("swarm.docker-container", "keep");
         let labels = [(key.to_owned(), value.to_owned())].into();
         let ports = vec![specs::port(Some(8080), swarm_model::PortMode::Ingress)];
         let mut spec = ServiceSpec { labels, ports, stopped, ..service_on(name, 1, &["app"]) };

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_model::{
-    DependencyCondition, RestartCondition, ServiceMode, ServiceSpec, StackState, UpdateOrder, UpdateState,
+    DependencyCondition, DockerContainer, RestartCondition, ServiceKind, ServiceMode, ServiceSpec,
+    StackState, SystemFields, UpdateOrder, UpdateState,
 };
 use swarm_sim::script::{TestWorld, specs};
 
@@ -178,6 +179,33 @@ fn a_forced_update_does_not_exempt_a_server_from_a_stack_rollback() {
         (&restored.spec.task.container.image, restored.spec.stopped),
         (&first.task.container.image, false)
     );
+}
+
+#[test]
+fn the_kind_is_recorded_from_the_spec_the_dependents_and_a_completed_task() {
+    let mut world = TestWorld::with_agents(955, 1, 1);
+    let kind = |world: &mut TestWorld, name: &str| world.service(name).service.kind.unwrap();
+    let named = |name: &str, condition| ServiceSpec { name: name.to_owned(), ..spec(condition) };
+    stacks::deploy(&mut world, &specs::stack("shop", &[&spec(RestartCondition::None)]));
+    assert_eq!(kind(&mut world, ONE_SHOT), ServiceKind::Server);
+    exit_next_task(&mut world, Duration::ZERO, 0);
+    assert_eq!(kind(&mut world, ONE_SHOT), ServiceKind::OneShot);
+
+    let (mut web, mut container) = (specs::service("web", 1), named("box", RestartCondition::None));
+    web.depends_on.insert("migrate".to_owned(), specs::dependency(DependencyCondition::Completed));
+    container.labels.set_docker_container(Some(DockerContainer::AutoRemove));
+    let table = [
+        (named("migrate", RestartCondition::OnFailure), ServiceKind::OneShot),
+        (web, ServiceKind::Server),
+        (named("run", RestartCondition::None), ServiceKind::OneOff),
+        (container, ServiceKind::Container { auto_remove: true }),
+    ];
+    for (spec, _) in &table {
+        world.create(spec);
+    }
+    for (spec, expected) in table {
+        assert_eq!(kind(&mut world, &spec.name), expected, "{}", spec.name);
+    }
 }
 
 fn roll_back(world: &mut TestWorld) {

@@ -11,8 +11,8 @@ use swarm_manager_core::api::{
     UpdateVolume,
 };
 use swarm_model::{
-    FileContent, FileKey, FileKind, FileTarget, FileUse, NetworkSpec, PortMode, ServiceSpec, Stack,
-    StackState, TaskId, TaskState, VolumeScope, VolumeSpec,
+    FileContent, FileKey, FileKind, FileTarget, FileUse, NetworkSpec, PortMode, ServiceSpec, StackState,
+    TaskId, TaskState, VolumeScope, VolumeSpec,
 };
 use swarm_sim::script::TestWorld;
 use swarm_sim::script::specs::{self, deploy_request};
@@ -280,7 +280,7 @@ fn a_removed_stack_leaves_its_data_alone() {
     assert!(world.query(ListFiles(FileKind::Config)).expect("a list").is_empty());
     assert_eq!(world.query(ListVolumes).expect("a list").len(), 1);
     let mut spec = shop();
-    let labels = [(Stack::PATH_LABEL.to_owned(), "./rows".to_owned())].into();
+    let labels = [("swarm.path".to_owned(), "./rows".to_owned())].into();
     spec.volumes.push(VolumeSpec { name: "shop.rows".to_owned(), labels, ..spec.volumes[0].clone() });
     deploy_and_wait(&mut world, &spec);
     world.command(remove(true)).expect("it is done");

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use swarm_model::Stack;
 use swarm_proto::v1;
 use swarm_proto::v1::networks_client::NetworksClient;
 use swarm_proto::v1::services_client::ServicesClient;
@@ -103,10 +102,7 @@ impl DeployedState {
         container.mounts.retain(|mount| mount.target != "/image");
         for mount in &mut container.mounts {
             if let Some(v1::mount::Kind::VolumeName(name)) = &mut mount.kind
-                && self
-                    .volumes
-                    .get(name)
-                    .is_some_and(|(labels, _)| labels.contains_key(Stack::ANONYMOUS_LABEL))
+                && self.volumes.get(name).is_some_and(|(labels, _)| labels.contains_key("swarm.anonymous"))
             {
                 name.clear();
             }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use swarm_model::{
-    FileTarget, Mount, MountKind, OnNodeLoss, ServiceMode, ServiceSpec, Stack, UpdateOrder, Volume,
+    FileTarget, Mount, MountKind, OnNodeLoss, ServiceMode, ServiceSpec, SystemFields, UpdateOrder, Volume,
     VolumeSpec,
 };
 
@@ -100,7 +100,7 @@ fn keep_mount(
     // `swarmctl up` sorts mounts in the same way, so the next deployment replaces no task because of the order.
     let is_new = |mount: &Mount| {
         let volume = volumes.iter().find(|volume| Some(volume.name.as_str()) == volume_name(mount));
-        volume.is_some_and(|volume| volume.labels.contains_key(Stack::ANONYMOUS_LABEL))
+        volume.is_some_and(|volume| volume.labels.anonymous_owner().is_some())
     };
     mounts.sort_by_key(|it| {
         (anonymous_volume_owner(store, it).is_some() || is_new(it)).then(|| it.target.clone())
@@ -130,7 +130,7 @@ impl<'a> MountComparison<'a> {
         if new.and_then(storage_key) == storage_key(old) {
             return MountVerdict::Accept;
         }
-        match volume.labels.get(Stack::ANONYMOUS_LABEL) {
+        match volume.labels.anonymous_owner() {
             Some(owner) if self.is_omitted(spec, old, volume) => self.check_omitted(spec, owner, volume),
             None if self.was_written(volume) => {
                 self.replacement_cause(spec, old, volume).map_or(MountVerdict::Accept, MountVerdict::Reject)
@@ -151,17 +151,12 @@ impl<'a> MountComparison<'a> {
     fn is_omitted(&self, spec: &ServiceSpec, old: &Mount, volume: &Volume) -> bool {
         let covers = |outer: &Mount| {
             let is_anonymous = matches!(outer.kind, MountKind::Anonymous { .. })
-                || self
-                    .requested_volume(outer)
-                    .is_some_and(|it| it.labels.contains_key(Stack::ANONYMOUS_LABEL));
+                || self.requested_volume(outer).is_some_and(|it| it.labels.anonymous_owner().is_some());
             is_below(&old.target, &outer.target) && !is_anonymous
         };
         let is_omitted = match mount_at(spec, &old.target) {
             Some(new) => matches!(new.kind, MountKind::Anonymous { .. }),
-            None => {
-                !volume.labels.contains_key(Stack::COMPOSE_ONLY_LABEL)
-                    && !spec.task.container.mounts.iter().any(covers)
-            }
+            None => !volume.labels.is_compose_only() && !spec.task.container.mounts.iter().any(covers),
         };
         is_omitted && !mounts_volume(spec, &volume.name)
     }
@@ -176,7 +171,7 @@ impl<'a> MountComparison<'a> {
         if let Some(reason) = self.per_task_reason(spec) {
             return MountVerdict::Reject(DataLossCause::PerTask(reason));
         }
-        let is_dropped_by_image = !volume.labels.contains_key(Stack::COMPOSE_ONLY_LABEL);
+        let is_dropped_by_image = !volume.labels.is_compose_only();
         let mut added = self.new_image_volumes(spec).filter(|mount| !self.hides_data(spec, mount));
         match added.next().filter(|_| is_dropped_by_image && !self.request.client.is_draft) {
             Some(mount) => MountVerdict::Reject(DataLossCause::MovedVolume(mount.target.clone())),
@@ -211,8 +206,7 @@ impl<'a> MountComparison<'a> {
         if new.read_only && matches!(new.kind, MountKind::Tmpfs { .. }) {
             return Some(DataLossCause::Uploaded);
         }
-        let other =
-            self.requested_volume(new).filter(|other| other.labels.contains_key(Stack::PATH_LABEL))?;
+        let other = self.requested_volume(new).filter(|other| other.labels.project_path().is_some())?;
         let is_directory = match volume_with_data(self.store, new) {
             Some(existing) => existing.host_path.is_some(),
             None => other.host_path.is_some(),
@@ -317,7 +311,7 @@ impl<'a> MountComparison<'a> {
         self.protected_mounts(before).any(|(old, volume)| {
             let is_mounted = mount_at(spec, &old.target).and_then(storage_key) == storage_key(old);
             is_below(&new.target, &old.target)
-                && volume.labels.contains_key(Stack::ANONYMOUS_LABEL)
+                && volume.labels.anonymous_owner().is_some()
                 && (is_mounted || self.is_omitted(spec, old, volume))
         })
     }
@@ -328,8 +322,7 @@ impl<'a> MountComparison<'a> {
             volume_with_data(self.store, mount).is_none()
                 && self.previous_mounts.get(&spec.name).is_none_or(|before| !before.contains(mount))
                 && self.requested_volume(mount).is_some_and(|volume| {
-                    volume.labels.get(Stack::ANONYMOUS_LABEL) == Some(&spec.name)
-                        && !volume.labels.contains_key(Stack::COMPOSE_ONLY_LABEL)
+                    volume.labels.anonymous_owner() == Some(&spec.name) && !volume.labels.is_compose_only()
                 })
         })
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Write;
 
-use swarm_model::{Mount, Stack, Volume};
+use swarm_model::{Mount, SystemFields, Volume};
 
 use super::storage_key;
 use crate::views::ApiError;
@@ -35,7 +35,7 @@ pub(super) struct DataLoss {
 impl DataLoss {
     pub fn new(service: &str, mount: &Mount, volume: &Volume, cause: DataLossCause) -> Self {
         let (name, target) = (&volume.name, &mount.target);
-        let path = volume.labels.get(Stack::PATH_LABEL).map_or("", String::as_str);
+        let path = volume.labels.project_path().map_or("", String::as_str);
         let by_name = |at: &str| mount_instructions(mount, name, at);
         let (cause, fix) = match cause {
             DataLossCause::OtherPath => (

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
 
 use swarm_model::{
-    Mount, MountKind, NodeId, ProjectRecord, Service, ServiceSpec, Stack, Volume, VolumeScope, VolumeSpec,
+    Mount, MountKind, NodeId, ProjectRecord, Service, ServiceSpec, SystemFields, Volume, VolumeScope,
+    VolumeSpec,
 };
 
 use super::{mounts_volume, volume_name};
@@ -12,8 +13,7 @@ use crate::store::{Store, stack_of};
 
 /// Whether a service that mounts the `new` volume would miss the files that `stored` has for the same project paths.
 pub(super) fn misses_stored_files(spec: &ServiceSpec, new: &VolumeSpec, stored: &Volume) -> bool {
-    let (Some(own), Some(other)) = (new.labels.get(Stack::PATH_LABEL), stored.labels.get(Stack::PATH_LABEL))
-    else {
+    let (Some(own), Some(other)) = (new.labels.project_path(), stored.labels.project_path()) else {
         return false;
     };
     let contains = |outer: &str, inner: &str| {
@@ -69,7 +69,7 @@ fn written_paths(
         }
         let volume = store.volume(volume_name(mount)?)?;
         let host = volume.current_host_path()?;
-        let real_path = || project?.paths.get(volume.labels.get(Stack::PATH_LABEL)?)?.real_path.as_ref();
+        let real_path = || project?.paths.get(volume.labels.project_path()?)?.real_path.as_ref();
         Some((Some(host.node), real_path().unwrap_or(&host.path).into()))
     };
     service.spec.task.container.mounts.iter().filter(|mount| mount.holds_data()).filter_map(locate).collect()

@@ -1,6 +1,6 @@
 //! Finds a scoped caller's own objects, and decides which names and owner labels their new objects may have.
 
-use swarm_model::{FileKind, Id, Scope, Stack};
+use swarm_model::{FileKind, Id, Scope, Stack, SystemFields};
 
 use super::{Labels, ScopeCheck, Verdict, not_found};
 use crate::store::Store;
@@ -12,7 +12,9 @@ const MAX_LISTED_MATCHES: usize = 5;
 pub(super) type Identity<'a> = (&'a str, &'a Labels);
 
 pub(super) fn add_owner(labels: &mut Labels, owner: Option<String>) {
-    labels.extend(owner.map(|stack| (Scope::OWNER_LABEL.to_owned(), stack)));
+    if let Some(stack) = owner {
+        labels.set_scope_owner(Some(&stack));
+    }
 }
 
 impl<'a> ScopeCheck<'a, '_> {
@@ -140,7 +142,7 @@ impl<'a> ScopeCheck<'a, '_> {
     }
 
     /// Checks the name and labels of an object that is created or that replaces `current`. If the labels name no stack,
-    /// returns the value for [`Scope::OWNER_LABEL`]. The stack label would not do, as it makes the leader remove an
+    /// returns the value for [`SystemFields::scope_owner`]. The stack label would not do, as it makes the leader remove an
     /// object that the stack's Compose files lack.
     pub(super) fn check_identity(
         &self,

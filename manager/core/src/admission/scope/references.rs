@@ -12,7 +12,7 @@ use crate::store::{ProxyExclusion, stack_of};
 use crate::views::{ApiError, ResourceKind};
 
 /// The container labels by which Docker's tools select the containers of a stack.
-const SELECTOR_LABELS: [&str; 2] = [Stack::LABEL, "com.docker.compose.project"];
+const SELECTOR_LABELS: [&str; 2] = [Stack::LABEL, Stack::COMPOSE_PROJECT_LABEL];
 
 impl ScopeCheck<'_, '_> {
     /// Checks everything that `spec` refers to. `current` is the own service that `spec` updates.

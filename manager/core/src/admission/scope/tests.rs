@@ -491,9 +491,9 @@ fn a_new_object_needs_the_prefix_and_label_of_an_own_stack() {
         ("shop", Labels::new()),
         ("shop-web", Labels::new()),
         ("shop_eu_later", Labels::new()),
-        ("shop_eu.file", label(Scope::OWNER_LABEL, "shop")),
+        ("shop_eu.file", label("swarm.owner", "shop")),
         ("shop_new", label(Stack::LABEL, "bank")),
-        ("shop_new", label(Scope::OWNER_LABEL, "bank")),
+        ("shop_new", label("swarm.owner", "bank")),
     ] {
         world.assert_rejected(name, service(name, |it| it.labels = labels.clone()));
         world.assert_rejected(name, CreateVolume { labels: labels.clone(), ..volume(name) });
@@ -570,7 +570,7 @@ fn everyday_work_succeeds_in_an_own_stack() {
     // The leader removes a stack's unused secrets, but not those that were created outside a deployment.
     let store = &world.0.store;
     assert!(store.obsolete_files().all(|file| file.name != "shop_api_token"));
-    let owner = label(Scope::OWNER_LABEL, "shop");
+    let owner = label("swarm.owner", "shop");
     assert_eq!(store.file_by_name(FileKind::Secret, "shop_api_token").unwrap().labels, owner);
     assert_eq!(store.volume("shop.uploads").unwrap().labels, owner);
 }

@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use swarm_model::{
-    FileKind, MountKind, Preview, ServiceSpec, SpecError, StackState, UndoOptions, check_service_name,
+    FileKind, MountKind, Preview, ServiceSpec, SpecError, StackState, SystemFields, UndoOptions,
+    check_service_name,
 };
 
 use super::trial::DeploymentBuilder;
@@ -65,7 +66,7 @@ pub(super) fn admit(
         )));
     }
     for service in &mut request.spec.services {
-        service.labels.insert(Preview::LABEL.to_owned(), name.clone());
+        service.labels.set_preview(Some(&name));
     }
     Ok(Some(Preview { of, name, expires_at }))
 }

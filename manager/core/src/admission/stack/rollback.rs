@@ -2,15 +2,13 @@
 
 use std::sync::Arc;
 
-use swarm_model::{
-    DependencyCondition, DesiredState, ServiceSpec, Stack, StackRevision, StackState, StackStatus, Task,
-};
+use swarm_model::{DesiredState, ServiceSpec, Stack, StackRevision, StackState, StackStatus, Task};
 
 use super::has_failed_permanently;
 use super::rollback_target::{self, RollbackTarget};
 use super::trial::{DeploymentBuilder, FinishOptions};
 use crate::admission::{Admission, AdmissionDecision, Command, CommandSubject};
-use crate::orchestrator::{TaskRun, has_completed, is_one_shot};
+use crate::orchestrator::{TaskRun, has_completed, rollback_repeats_work};
 use crate::store::{Action, Store};
 use crate::views::{ApiError, DeploymentView, lookup};
 
@@ -137,18 +135,14 @@ impl DeploymentBuilder<'_, '_> {
 fn restored_spec(old: &ServiceSpec, revision: &StackRevision, store: &Store) -> ServiceSpec {
     let Some(service) = store.service_by_name(&old.name) else {
         // The service was removed after that revision. A one-shot service has already run, so it is restored stopped.
-        let awaits_it = |other: &Arc<ServiceSpec>| {
-            other.depends_on.get(&old.name).is_some_and(|it| it.condition == DependencyCondition::Completed)
-        };
-        let is_one_shot =
-            old.schedule.is_none() && (old.mode.is_job() || revision.services.values().any(awaits_it));
-        return ServiceSpec { stopped: is_one_shot, ..old.clone() };
+        let stopped = old.schedule.is_none() && old.is_declared_one_shot(revision.services.values());
+        return ServiceSpec { stopped, ..old.clone() };
     };
     let tasks = || store.tasks_of_service(service.id).map(|task| &**task);
     if has_completed(service, tasks()) {
         return (*service.spec).clone();
     }
-    if !is_one_shot(service, tasks().map(TaskRun::from_task)) {
+    if !rollback_repeats_work(service, tasks().map(TaskRun::from_task)) {
         return ServiceSpec { stopped: service.spec.stopped, ..old.clone() };
     }
     let is_first_try = |task: &Task| {

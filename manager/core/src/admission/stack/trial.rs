@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use swarm_model::{
     FileKey, NetworkSpec, PortSpec, Scope, Service, ServiceSpec, Stack, StackRevision, StackState,
-    StackStatus, UpdateState, VolumeSpec,
+    StackStatus, SystemFields, UpdateState, VolumeSpec,
 };
 
 use super::service_diff;
@@ -25,10 +25,10 @@ use crate::admission::service::{CreateService, UpdateService, is_paused};
 use crate::admission::sidecars::check_has_no_sidecars;
 use crate::admission::volume::CreateVolume;
 use crate::admission::{
-    Admission, AdmissionDecision, AdmittedCommand, Claims, Command, CommandSubject, conflict_error,
+    Admission, AdmissionDecision, AdmittedCommand, Claims, Command, CommandSubject, StorageInUse, canary,
+    conflict_error, data_rule, route_access,
 };
-use crate::admission::{StorageInUse, canary, data_rule, route_access};
-use crate::orchestrator::{TaskRun, is_one_shot};
+use crate::orchestrator::{TaskRun, rollback_repeats_work};
 use crate::store::{Action, StackDeployment, Store, stack_of};
 use crate::views::{ApiError, ChangeAction, ResourceKind, StackChange};
 
@@ -365,7 +365,7 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
                          cluster, or one per node), which cannot be changed; choose another name"
                     )));
                 }
-            } else if directory.is_none() && labels.contains_key(swarm_model::Stack::HOST_PATH_LABEL) {
+            } else if directory.is_none() && labels.host_path_kind().is_some() {
                 return Err(ApiError::FailedPrecondition(format!(
                     "volume {name} was backed by a host path and has been removed, so it would be empty; \
                      deploy that revision's Compose file with swarmctl up instead"
@@ -532,7 +532,7 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
         // Deploying the same spec again resumes a paused update.
         let runs = || self.store.tasks_of_service(current.id).map(|task| TaskRun::from_task(task));
         let resumes = current.update.as_ref().is_some_and(is_paused)
-            && !(self.is_rollback && is_one_shot(&current, runs()));
+            && !(self.is_rollback && rollback_repeats_work(&current, runs()));
         if current.spec == *spec && !resumes {
             return Ok(());
         }

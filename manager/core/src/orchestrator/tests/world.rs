@@ -82,6 +82,7 @@ impl World {
             data: BTreeMap::new(),
             addresses: BTreeMap::new(),
             replica_addresses: BTreeMap::new(),
+            kind: None,
             replaced_spec: None,
             is_unwritten: false,
             sleep_state: None,

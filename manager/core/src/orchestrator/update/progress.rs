@@ -279,8 +279,8 @@ fn early_failure_reason(task: &SlotTask<'_>, slot: &Slot<'_>, target: &TargetSpe
     let failed = match outcome.state {
         // A long-running service that exits with code 0 is as broken as a service that crashes.
         TaskState::Complete => {
-            // Check `is_one_shot` first: an interrupted run of a one-shot service also looks long-running.
-            let was_server = !target.is_one_shot && was_long_running(slot, target);
+            // Check `rollback_repeats_work` first: an interrupted run of a one-shot service also looks long-running.
+            let was_server = !target.rollback_repeats_work && was_long_running(slot, target);
             target.service.spec.task.restart.condition == RestartCondition::Any || was_server
         }
         TaskState::New

@@ -28,6 +28,7 @@ impl Store {
         if before < self.state_format() && self.state_format() >= swarm_model::Stack::CLIENT_FORMATS_FORMAT {
             self.record_client_formats(before);
         }
+        self.record_kinds_where(|it| it.kind.is_none());
         Ok(changed)
     }
 

@@ -40,6 +40,7 @@ impl Store {
         self.indexes.add_service(&service);
         self.create_missing_volumes(stamp, &service.spec);
         self.tables.services.put(ServiceRecord { service, removed: false });
+        self.record_kinds(id);
         self.reserve_replica_addresses(id);
         Ok(combine_changes(
             self.release_unwritten(stamp.index, id),
@@ -113,6 +114,7 @@ impl Store {
         self.indexes.add_service(&service);
         self.create_missing_volumes(stamp, &service.spec);
         self.tables.services.put(ServiceRecord { service, removed: false });
+        self.record_kinds(id);
         self.assign_data_owners(stamp.index, id);
         self.reserve_replica_addresses(id);
         let mut changes = if is_live_change { self.update_task_networks(stamp, id) } else { Vec::new() };

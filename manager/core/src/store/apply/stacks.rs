@@ -47,7 +47,7 @@ impl Store {
         }
         let mut stack = self.stack(&name).map_or_else(
             || Stack {
-                name,
+                name: name.clone(),
                 version: 0,
                 created_at: stamp.at,
                 updated_at: stamp.at,
@@ -71,6 +71,8 @@ impl Store {
             None => (stack.revisions, stack.proven) = ([].into(), None),
         }
         self.tables.stacks.put(Arc::new(stack));
+        // The kinds depend on the new revision, which was not stored when the parts were applied.
+        self.record_kinds_where(|it| stack_of(&it.spec.labels) == Some(&name));
         Ok(StoreChange::Stack(changes))
     }
 

@@ -190,6 +190,9 @@ impl Store {
         let ended = Arc::clone(task);
         self.indexes.release_address(&before);
         self.release_lost_addresses(&ended);
+        if ended.outcome.as_ref().is_some_and(|end| end.state == swarm_model::TaskState::Complete) {
+            self.record_kinds(ended.service);
+        }
         self.mark_written_if_started(id);
         Ok(combine_changes(
             self.release_unwritten(stamp.index, ended.service),
@@ -241,6 +244,7 @@ mod tests {
             data: [].into(),
             addresses: [].into(),
             replica_addresses: [].into(),
+            kind: None,
             replaced_spec: None,
             is_unwritten: false,
             sleep_state: None,

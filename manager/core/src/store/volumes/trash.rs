@@ -5,14 +5,11 @@ use std::path::{Component, Path};
 use std::time::Duration;
 
 use swarm_model::{
-    BackupLocation, MountKind, NodeId, Principal, ProtectedPath, Scope, Stack, Timestamp, TrashMetadata,
-    TrashTerms, UndoOptions, VolumeScope,
+    BackupLocation, MountKind, NodeId, Principal, ProtectedPath, Scope, Stack, SystemFields, Timestamp,
+    TrashMetadata, TrashTerms, UndoOptions, VolumeScope,
 };
 
 use crate::store::{Store, stack_of};
-
-/// Docker Compose puts this label on the volumes that it creates through the Docker API.
-const COMPOSE_PROJECT_LABEL: &str = "com.docker.compose.project";
 
 impl Store {
     pub fn trash_retention(&self) -> Duration {
@@ -51,7 +48,7 @@ impl Store {
         let Some(volume) = self.volume(name) else {
             return Scope::owner(&self.slot_of_volume(name)?.0.spec.labels);
         };
-        let of_compose = || volume.labels.get(COMPOSE_PROJECT_LABEL).map(String::as_str);
+        let of_compose = || volume.labels.get(Stack::COMPOSE_PROJECT_LABEL).map(String::as_str);
         Scope::owner(&volume.labels).or_else(|| self.only_mounting_stack(volume)).or_else(of_compose)
     }
 
@@ -80,7 +77,7 @@ impl Store {
             let (name, Some(host)) = (&other.name, other.host_path_on(node)) else { continue };
             let is_project =
                 |path: &String| !Path::new(path).components().any(|it| matches!(it, Component::Normal(_)));
-            if other.labels.get(Stack::PATH_LABEL).is_some_and(is_project) {
+            if other.labels.project_path().is_some_and(is_project) {
                 protect(&host.path, "a project with its Compose file".to_owned());
             } else if name != volume && !together.contains(name) {
                 protect(&host.path, format!("volume {name}"));
@@ -115,8 +112,7 @@ impl Store {
     /// Returns pairs of a stack and a Compose file. Only the origin label is left of a stack that is down.
     fn compose_files(&self) -> BTreeSet<(&str, &str)> {
         let labels = self.services().map(|it| &it.spec.labels).chain(self.volumes().map(|it| &it.labels));
-        let origins =
-            labels.filter_map(|it| Some((stack_of(it)?, it.get(Stack::ORIGIN_LABEL)?.split_once(':')?.1)));
+        let origins = labels.filter_map(|it| Some((stack_of(it)?, it.origin()?.split_once(':')?.1)));
         let recorded = self.stacks().flat_map(|stack| {
             let files = stack.current_revision().into_iter().flat_map(|it| &it.project.files);
             files.map(|file| (stack.name.as_str(), file.as_str()))

@@ -19,15 +19,15 @@ use std::collections::BTreeMap;
 
 use swarm_manager_core::api::StackSpec;
 use swarm_model::{
-    FailureAction, Mount, MountKind, ServiceMode, ServiceSpec, Stack, UpdateOrder, VolumeHostPath,
-    VolumeScope, VolumeSpec,
+    FailureAction, Mount, MountKind, ServiceMode, ServiceSpec, UpdateOrder, VolumeHostPath, VolumeScope,
+    VolumeSpec,
 };
 use swarm_sim::script::{TestWorld, specs};
 
 pub fn project(world: &TestWorld, notation: &str) -> StackSpec {
     let mut stack = specs::stack("shop", &[]);
     let mut spec = specs::service("db", 1);
-    spec.labels = [(Stack::ORIGIN_LABEL.to_owned(), "laptop".to_owned())].into();
+    spec.labels = [("swarm.origin".to_owned(), "laptop".to_owned())].into();
     spec.update.failure_action = FailureAction::Rollback;
     for word in notation.split_whitespace() {
         match (word.split_once('='), word.split_once(':')) {
@@ -62,14 +62,14 @@ fn mount_kind(
         ["", ..] => return MountKind::bind(source.to_owned()),
         ["external", name] => return MountKind::volume(name.to_owned()),
         ["image" | "file"] => {
-            label(Stack::ANONYMOUS_LABEL, &spec.name);
+            label("swarm.anonymous", &spec.name);
             if source == "file" {
-                label(Stack::COMPOSE_ONLY_LABEL, "true");
+                label("swarm.anonymous.in-file", "true");
             }
             (format!("{}{}", spec.name, target.replace('/', "_")), String::new())
         }
         [place @ ("." | "host"), name, ref subpath @ ..] => {
-            label(Stack::PATH_LABEL, &format!("./{}", name.replace('-', "/")));
+            label("swarm.path", &format!("./{}", name.replace('-', "/")));
             let (node, path) = (world.agents[0].node, format!("/srv/{name}"));
             host_path = (place == "host").then_some(VolumeHostPath { node, path, is_file: false });
             (format!("shop.{name}"), subpath.join("/"))

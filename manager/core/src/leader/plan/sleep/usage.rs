@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use swarm_model::{DependencyCondition, RestartCondition, Service, ServiceId, ServiceSpec, SleepPolicy};
+use swarm_model::{DependencyCondition, Service, ServiceId, ServiceKind, ServiceSpec, SleepPolicy};
 
 use super::mentions::{Mention, in_spec};
 use crate::store::{Store, stack_of};
@@ -85,7 +85,7 @@ impl Usage {
             if networks.is_empty() {
                 continue;
             }
-            if is_one_off(spec, store) {
+            if store.is_one_off(spec) {
                 doubtful.extend(networks.iter().flat_map(|(_, names)| names.values().flatten()));
             }
             for Mention { name, is_address } in in_spec(spec, store) {
@@ -121,7 +121,8 @@ impl Usage {
         let dependencies = reachable(owner.id, direct);
         let is_included = |it: &&&Service| {
             // Clients of `run` and `docker run` take a stop for the container's exit, and `--rm` deletes its data.
-            let is_container = it.spec.is_standalone() || is_one_off(&it.spec, store);
+            let is_container =
+                matches!(store.kind_of(it), ServiceKind::Container { .. } | ServiceKind::OneOff);
             let is_dependency = dependencies.contains(&it.id) && !has_unseen_clients(&it.spec);
             it.id == owner.id || !is_container && (is_whole || is_dependency)
         };
@@ -154,15 +155,6 @@ fn has_unseen_clients(spec: &ServiceSpec) -> bool {
     !spec.ports.is_empty()
         || spec.task.container.host_network
         || spec.has_route_backends() && spec.sleep.is_none()
-}
-
-/// Whether the service is a container of `run`, whose user may connect to any service on its networks.
-fn is_one_off(spec: &ServiceSpec, store: &Store) -> bool {
-    let is_deployed = stack_of(&spec.labels).is_some_and(|name| {
-        let revision = store.stack(name).and_then(|stack| stack.current_revision());
-        revision.is_none_or(|it| it.services.contains_key(&spec.name))
-    });
-    spec.task.restart.condition == RestartCondition::None && spec.sleep.is_none() && !is_deployed
 }
 
 fn dns_names<'s>(services: impl Iterator<Item = &'s Service>) -> Names<'s> {
