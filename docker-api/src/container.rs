@@ -129,7 +129,7 @@ impl Container {
     pub fn name(&self) -> String {
         match self.service_task() {
             Some(task) => format!("{}.{}.{}", task.service_name, task.slot, task.id),
-            None => self.service.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default(),
+            None => self.service.name().to_owned(),
         }
     }
 

@@ -70,7 +70,7 @@ fn is_new_image(image: &v1::ImageRef) -> bool {
 }
 
 fn unresolved_warning(service: &v1::Service) -> Option<String> {
-    let image = service.spec.as_ref()?.task.as_ref()?.container.as_ref()?.image.as_ref()?;
+    let image = service.spec.as_ref()?.image()?;
     image.digest.is_empty().then(|| {
         format!(
             "image {} was not resolved to a digest: each node pulls it from its registry, so nodes may run \

@@ -203,7 +203,7 @@ pub fn read_back(spec: &v1::ServiceSpec, catalog: &Catalog) -> Value {
 ///
 /// Clients send back what they read, so scaling deploys no new image, whereas a request for the tag does.
 pub fn show_outdated_digest(json: &mut Value, spec: &v1::ServiceSpec, images: &[v1::Image]) {
-    let Some(image) = spec.task.as_ref().and_then(|task| task.container.as_ref()?.image.as_ref()) else {
+    let Some(image) = spec.image() else {
         return;
     };
     let reference = json!(to_docker::image_reference(image));

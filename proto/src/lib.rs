@@ -20,6 +20,7 @@ pub const SCOPED_TRAILER: &str = "swarm-scoped";
 /// Marks the response or error of a log search. An older manager ignores the search's filters and does not set it.
 pub const LOG_SEARCH_HEADER: &str = "swarm-log-search";
 
+mod accessors;
 pub mod convert;
 mod labels;
 pub mod legacy;

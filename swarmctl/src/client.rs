@@ -37,6 +37,14 @@ enum Transport {
     Ssh,
 }
 
+macro_rules! clients {
+    ($($name:ident: $module:ident::$client:ident,)*) => {$(
+        pub fn $name(&self) -> v1::$module::$client<Channel> {
+            v1::$module::$client::new(self.channel()).max_decoding_message_size(MAX_MESSAGE_BYTES)
+        }
+    )*};
+}
+
 impl Client {
     /// Connects to `target`. An error names the daemon to start, or each address that was tried with the cause.
     pub async fn connect(target: &Target) -> Result<Self> {
@@ -162,74 +170,59 @@ impl Client {
         }
     }
 
-    pub fn services(&self) -> v1::services_client::ServicesClient<Channel> {
-        v1::services_client::ServicesClient::new(self.channel()).max_decoding_message_size(MAX_MESSAGE_BYTES)
+    clients! {
+        services: services_client::ServicesClient,
+        tasks: tasks_client::TasksClient,
+        nodes: nodes_client::NodesClient,
+        clusters: clusters_client::ClustersClient,
+        operators: operators_client::OperatorsClient,
+        images: images_client::ImagesClient,
+        registries: registries_client::RegistriesClient,
+        files: files_client::FilesClient,
+        networks: networks_client::NetworksClient,
+        routes: routes_client::RoutesClient,
+        volumes: volumes_client::VolumesClient,
+        stacks: stacks_client::StacksClient,
+        watch: watch_client::WatchClient,
+        events: events_client::EventsClient,
+        overview: overview_client::OverviewClient,
+        logs: logs_client::LogsClient,
+        task_streams: task_streams_client::TaskStreamsClient,
     }
 
-    pub fn tasks(&self) -> v1::tasks_client::TasksClient<Channel> {
-        v1::tasks_client::TasksClient::new(self.channel()).max_decoding_message_size(MAX_MESSAGE_BYTES)
+    pub async fn list_services(&self) -> Result<Vec<v1::Service>> {
+        Ok(self.services().list(v1::ListServicesRequest {}).await?.into_inner().services)
     }
 
-    pub fn nodes(&self) -> v1::nodes_client::NodesClient<Channel> {
-        v1::nodes_client::NodesClient::new(self.channel()).max_decoding_message_size(MAX_MESSAGE_BYTES)
+    pub async fn list_nodes(&self) -> Result<Vec<v1::Node>> {
+        Ok(self.nodes().list(v1::ListNodesRequest {}).await?.into_inner().nodes)
     }
 
-    pub fn clusters(&self) -> v1::clusters_client::ClustersClient<Channel> {
-        v1::clusters_client::ClustersClient::new(self.channel())
+    pub async fn list_volumes(&self) -> Result<Vec<v1::Volume>> {
+        Ok(self.volumes().list(v1::ListVolumesRequest {}).await?.into_inner().volumes)
     }
 
-    pub fn operators(&self) -> v1::operators_client::OperatorsClient<Channel> {
-        v1::operators_client::OperatorsClient::new(self.channel())
+    pub async fn get_cluster(&self) -> Result<v1::Cluster> {
+        Ok(self.clusters().get(v1::GetClusterRequest {}).await?.into_inner())
     }
 
-    pub fn images(&self) -> v1::images_client::ImagesClient<Channel> {
-        // Responses include image documents, which can be large.
-        v1::images_client::ImagesClient::new(self.channel()).max_decoding_message_size(MAX_MESSAGE_BYTES)
+    pub async fn list_service_specs(&self) -> Result<Vec<v1::ServiceSpec>> {
+        Ok(self.list_services().await?.into_iter().filter_map(|service| service.spec).collect())
     }
 
-    pub fn registries(&self) -> v1::registries_client::RegistriesClient<Channel> {
-        v1::registries_client::RegistriesClient::new(self.channel())
-            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+    pub async fn list_tasks(&self) -> Result<Vec<v1::Task>> {
+        self.tasks_of("").await
     }
 
-    pub fn files(&self) -> v1::files_client::FilesClient<Channel> {
-        v1::files_client::FilesClient::new(self.channel()).max_decoding_message_size(MAX_MESSAGE_BYTES)
+    pub async fn tasks_of(&self, service_id: &str) -> Result<Vec<v1::Task>> {
+        let request = v1::ListTasksRequest { service_id: service_id.to_owned(), ..Default::default() };
+        Ok(self.tasks().list(request).await?.into_inner().tasks)
     }
 
-    pub fn networks(&self) -> v1::networks_client::NetworksClient<Channel> {
-        v1::networks_client::NetworksClient::new(self.channel()).max_decoding_message_size(MAX_MESSAGE_BYTES)
-    }
-
-    pub fn routes(&self) -> v1::routes_client::RoutesClient<Channel> {
-        v1::routes_client::RoutesClient::new(self.channel()).max_decoding_message_size(MAX_MESSAGE_BYTES)
-    }
-
-    pub fn volumes(&self) -> v1::volumes_client::VolumesClient<Channel> {
-        v1::volumes_client::VolumesClient::new(self.channel()).max_decoding_message_size(MAX_MESSAGE_BYTES)
-    }
-
-    pub fn stacks(&self) -> v1::stacks_client::StacksClient<Channel> {
-        v1::stacks_client::StacksClient::new(self.channel()).max_decoding_message_size(MAX_MESSAGE_BYTES)
-    }
-
-    pub fn watch(&self) -> v1::watch_client::WatchClient<Channel> {
-        v1::watch_client::WatchClient::new(self.channel())
-    }
-
-    pub fn events(&self) -> v1::events_client::EventsClient<Channel> {
-        v1::events_client::EventsClient::new(self.channel())
-    }
-
-    pub fn overview(&self) -> v1::overview_client::OverviewClient<Channel> {
-        v1::overview_client::OverviewClient::new(self.channel()).max_decoding_message_size(MAX_MESSAGE_BYTES)
-    }
-
-    pub fn logs(&self) -> v1::logs_client::LogsClient<Channel> {
-        v1::logs_client::LogsClient::new(self.channel())
-    }
-
-    pub fn task_streams(&self) -> v1::task_streams_client::TaskStreamsClient<Channel> {
-        v1::task_streams_client::TaskStreamsClient::new(self.channel())
+    /// Retries during a leader change.
+    pub async fn get_overview(&self) -> Result<v1::ClusterOverview> {
+        let response = self.retry(|| async { self.overview().get(v1::GetOverviewRequest::default()).await });
+        Ok(response.await?.into_inner())
     }
 
     /// Returns the client for the node's `Local` service. Fails unless connected to a node's own socket.

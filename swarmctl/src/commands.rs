@@ -54,15 +54,16 @@ use swarm_proto::v1;
 
 use crate::certificate_renewal::Renewal;
 use crate::cli::{
-    Cli, ClusterCommand, Command, ContainerCommand, ImageCommand, KillArgs, ProjectArgs, RestartArgs,
-    RouteGroup, StackCommand, StopArgs, SystemCommand, TopArgs,
+    Cli, ClusterCommand, Command, ContainerCommand, ImageCommand, KillArgs, ListArgs, ProjectArgs,
+    RestartArgs, RouteGroup, StackCommand, StopArgs, SystemCommand, TopArgs,
 };
 use crate::client::Client;
 use crate::context::{LOCAL_SOCKET, RemoteContext, SelectedCluster, Target, resolve_target};
 use crate::deploy::refresh;
 use crate::failure::{Failure, Result};
 use crate::image_build::dry_run;
-use crate::services::{self, control, stop_timeout};
+use crate::output::{Format, Row, print};
+use crate::services::{control, stop_timeout};
 use crate::ssh::tunnel;
 
 /// Runs the command. An error holds the message for the operator and the exit code.
@@ -170,7 +171,7 @@ async fn dispatch(client: &Client, mut command: Command, place: &SelectedCluster
         Command::Run(args) => return run::run(client, *args).await,
         Command::Compose(args) => return compose::run(client, *args).await,
         Command::Container(ContainerCommand::Ls(args)) => {
-            task::ps(client, services::list_all(client).await?, &args).await?
+            task::ps(client, client.list_tasks().await?, &args).await?
         }
         Command::Inspect(args) => inspect::run(client, args).await?,
         Command::Restart(RestartArgs { services, stop, wait }) => {
@@ -216,8 +217,7 @@ async fn for_each_name(names: &[String], mut act: impl AsyncFnMut(&str) -> Resul
 }
 
 /// Prints objects as inspect commands do: as a JSON array, or with a template for each object.
-fn print_objects(objects: Vec<serde_json::Value>, format: Option<&crate::output::Format>) -> Result<()> {
-    use crate::output::{Format, Row, print};
+fn print_objects(objects: Vec<serde_json::Value>, format: Option<&Format>) -> Result<()> {
     match format {
         None | Some(Format::Table | Format::Json) => {
             let text = serde_json::to_string_pretty(&objects).map_err(std::io::Error::from)?;
@@ -229,4 +229,13 @@ fn print_objects(objects: Vec<serde_json::Value>, format: Option<&crate::output:
             print(&rows, format, &[])
         }
     }
+}
+
+/// Prints the rows of an `ls` command or, with `--quiet`, only their `id_field`.
+fn print_list(rows: &[Row], args: &ListArgs, id_field: &str, headers: &[&str]) -> Result<()> {
+    if args.quiet {
+        rows.iter().filter_map(|row| row.field_text(id_field)).for_each(|id| println!("{id}"));
+        return Ok(());
+    }
+    print(rows, &args.format.format, headers)
 }

@@ -51,9 +51,8 @@ struct Auth {
 /// Returns Docker's credentials for the registry, or `None` if Docker is not logged in to it.
 pub async fn find(registry: &str) -> Result<Option<Login>> {
     let Some(path) = config_path() else { return Ok(None) };
-    let config = DockerConfig::read(&path).map_err(|error| {
-        Failure::failed(format!("cannot read {}", path.display())).cause(error.to_string()).hint(LOGIN_HINT)
-    })?;
+    let config = DockerConfig::read(&path)
+        .map_err(|error| Failure::unreadable(path.display(), error).hint(LOGIN_HINT))?;
     let source = path.display().to_string();
     if let Some(helper) = config.credential_helper(registry) {
         return query_helper(helper, registry).await;

@@ -43,6 +43,14 @@ impl Failure {
         Self::new(FailureCode::Usage, message)
     }
 
+    pub fn unreadable(path: impl fmt::Display, error: impl fmt::Display) -> Self {
+        Self::failed(format!("cannot read {path}")).cause(error.to_string())
+    }
+
+    pub fn missing_service() -> Self {
+        Self::failed("invalid response from the manager: the service is missing")
+    }
+
     /// Builds a failure with one line per manager address and the reason why it was unreachable.
     pub fn unreachable(error: &Unreachable) -> Self {
         let lines: Vec<String> = error.0.iter().map(|(address, why)| format!("{address}  {why}")).collect();

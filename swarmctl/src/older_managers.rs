@@ -12,16 +12,14 @@ pub async fn check_service(client: &Client, spec: &v1::ServiceSpec) -> Result<()
     let has_rules =
         spec.routes.iter().any(|it| it.rules.as_ref().is_some_and(|it| *it != Default::default()));
     let has_node_scope = spec.task.iter().flat_map(|it| &it.container).any(|it| it.docker_api_node_scope);
-    let needs_format_14 = has_rules || spec.readiness.is_some() || spec.sleep.is_some() || has_node_scope;
+    let has_launched = spec.depends_on.iter().any(|it| it.condition() == v1::dependency::Condition::Launched);
+    let needs_format_14 =
+        has_rules || has_launched || spec.readiness.is_some() || spec.sleep.is_some() || has_node_scope;
     check_format_14_support(client, needs_format_14.then_some(spec.name.as_str())).await?;
-    let mut mounts = spec.task.iter().flat_map(|it| &it.container).flat_map(|it| &it.mounts);
+    let mut mounts = spec.mounts();
     if mounts.any(|it| it.bind_no_exec || it.bind_no_symfollow)
         && !has_format(client, BindFlags::FORMAT).await?
     {
-        return Err(unsupported_failure(&spec.name));
-    }
-    let is_launched = |it: &v1::Dependency| it.condition() == v1::dependency::Condition::Launched;
-    if spec.depends_on.iter().any(is_launched) && !has_format_14(client).await? {
         return Err(unsupported_failure(&spec.name));
     }
     // Check routes and policies separately: older managers ignore even invalid ones, instead of failing.
@@ -63,9 +61,7 @@ pub async fn adapt_stack(client: &Client, stack: &mut Stack) -> Result<()> {
 /// Fails if the managers do not have the RPCs that `feature` needs.
 pub async fn require_format_13(client: &Client, feature: &str) -> Result<()> {
     if predate_format_13(client).await? {
-        return Err(Failure::failed(format!("the managers do not support {feature}"))
-            .cause("the managers run an older version than this swarmctl; nothing was changed")
-            .hint("upgrade swarmd on all nodes, then repeat the command"));
+        return Err(outdated_managers(format!("the managers do not support {feature}")));
     }
     Ok(())
 }
@@ -98,9 +94,7 @@ async fn state_format(client: &Client) -> Result<Option<u32>> {
 }
 
 fn unsupported_failure(service: &str) -> Failure {
-    Failure::failed(format!("service {service} uses an option that the managers do not support"))
-        .cause("the managers run an older version than this swarmctl; nothing was changed")
-        .hint("upgrade swarmd on all nodes, then repeat the command")
+    outdated_managers(format!("service {service} uses an option that the managers do not support"))
 }
 
 /// Fails if the managers would deploy a preview as an ordinary stack, which never expires.
@@ -112,9 +106,7 @@ pub async fn require_previews(client: &Client, stack: &str) -> Result<()> {
     let probe =
         v1::DeployStackRequest { spec: Some(spec), dry_run: true, keep_removed: true, ..Default::default() };
     match client.stacks().deploy(probe).await {
-        Ok(_) => Err(Failure::failed("the managers do not support previews")
-            .cause("the managers run an older version than this swarmctl; nothing was changed")
-            .hint("upgrade swarmd on all nodes, then repeat the command")),
+        Ok(_) => Err(outdated_managers("the managers do not support previews")),
         Err(status) if crate::client::is_transient(&status) => Err(status.into()),
         Err(_) => Ok(()),
     }
@@ -128,4 +120,10 @@ pub async fn require_format(client: &Client, format: u32, feature: &str) -> Resu
             .hint("upgrade swarmd on all nodes, then repeat the command"));
     }
     Ok(())
+}
+
+fn outdated_managers(message: impl Into<String>) -> Failure {
+    Failure::failed(message)
+        .cause("the managers run an older version than this swarmctl; nothing was changed")
+        .hint("upgrade swarmd on all nodes, then repeat the command")
 }

@@ -55,7 +55,7 @@ pub async fn wait_until(
     args: &WaitArgs,
     until: WaitUntil,
 ) -> Result<()> {
-    let name = name_of(service);
+    let name = service.name().to_owned();
     let subject = WaitSubject { details_command: next_command_hint(&name, goal), name };
     let mut watcher = ProgressWatcher::start(client, vec![service.clone()], goal, subject, args).await?;
     loop {
@@ -68,7 +68,7 @@ pub async fn wait_until(
         if until == WaitUntil::Ready && watcher.is_unchanged() && progress.is_ready_after(service) {
             watcher.finish_with_warnings();
             if goal == Goal::Updated && !args.quiet {
-                let name = name_of(service);
+                let name = service.name().to_owned();
                 eprintln!(
                     "the new tasks are still monitored for failures; check the result with: swarmctl explain service {name}"
                 );
@@ -87,7 +87,7 @@ pub async fn wait_settled(client: &Client, services: Vec<v1::Service>, args: &Wa
     let goals: Vec<Goal> = services.iter().map(goal).collect();
     let name = match &services[..] {
         [] => return Ok(()),
-        [only] => name_of(only),
+        [only] => only.name().to_owned(),
         _ => "a service".to_owned(),
     };
     let subject = WaitSubject { name, details_command: "swarmctl status".to_owned() };
@@ -107,7 +107,7 @@ pub async fn wait_settled(client: &Client, services: Vec<v1::Service>, args: &Wa
 
 /// Whether the goal is reached, or a canary awaits traffic or promotion. Fails if the goal is unreachable.
 fn is_goal_reached(progress: &ServiceProgress, goal: Goal) -> Result<bool> {
-    let name = name_of(&progress.service);
+    let name = progress.service.name().to_owned();
     match progress.goal_status(goal, Instant::now()) {
         GoalStatus::InProgress => Ok(!goal.stops_tasks() && canary::is_canary_waiting(progress)),
         GoalStatus::Reached => Ok(true),
@@ -121,10 +121,6 @@ fn is_goal_reached(progress: &ServiceProgress, goal: Goal) -> Result<bool> {
                 .hint(next_command_hint(&name, goal)))
         }
     }
-}
-
-fn name_of(service: &v1::Service) -> String {
-    service.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default()
 }
 
 fn next_command_hint(name: &str, goal: Goal) -> String {
@@ -255,10 +251,7 @@ impl<'a> ProgressWatcher<'a> {
     async fn watch(&mut self, index: usize) -> Result<()> {
         let service_id = self.services[index].service.id.clone();
         let request = v1::WatchRequest { services: true, tasks: true, nodes: false, service_id };
-        let watched = self.client.retry(|| {
-            let (mut watch, request) = (self.client.watch(), request.clone());
-            async move { watch.watch(request).await }
-        });
+        let watched = self.client.retry(|| async { self.client.watch().watch(request.clone()).await });
         match watched.await {
             Ok(events) => {
                 let end = futures_util::stream::once(std::future::ready(None));

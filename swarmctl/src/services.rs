@@ -31,15 +31,10 @@ pub async fn create(client: &Client, spec: v1::ServiceSpec) -> Result<v1::Servic
     // The client-generated request ID makes retries idempotent.
     let request_id = Id::from_u128(rand::random()).to_string();
     let request = v1::CreateServiceRequest { spec: Some(spec), request_id };
-    let created = client.retry(|| {
-        let (mut services, request) = (client.services(), request.clone());
-        async move { services.create(request).await }
-    });
+    let created = client.retry(|| async { client.services().create(request.clone()).await });
     let response = created.await?.into_inner();
     response.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-    response
-        .service
-        .ok_or_else(|| Failure::failed("invalid response from the manager: the service is missing"))
+    response.service.ok_or_else(Failure::missing_service)
 }
 
 /// Reads, edits and writes back a service's spec. Retries on a version conflict.
@@ -77,9 +72,7 @@ pub async fn edit_spec_with_mode(
             Ok(response) => {
                 let response = response.into_inner();
                 response.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-                return response.service.ok_or_else(|| {
-                    Failure::failed("invalid response from the manager: the service is missing")
-                });
+                return response.service.ok_or_else(Failure::missing_service);
             }
             Err(status) if status.code() == tonic::Code::Aborted && attempt < MAX_UPDATE_ATTEMPTS => {}
             Err(status) => return Err(status.into()),
@@ -136,7 +129,7 @@ pub async fn follow_until(
     }
     if goal != Goal::Removed && waits_for_schedule(service) {
         if !wait.quiet {
-            let name = service.spec.as_ref().map_or("", |spec| &spec.name);
+            let name = service.name();
             eprintln!("{name} runs on a schedule; to run it now: swarmctl service update --force {name}");
         }
         return Ok(());
@@ -175,23 +168,4 @@ fn waits_for_schedule(service: &v1::Service) -> bool {
 
 pub fn is_updating(service: &v1::Service) -> bool {
     service.update.as_ref().is_some_and(|update| update.state() == v1::update_status::State::Updating)
-}
-
-pub async fn list_all(client: &Client) -> Result<Vec<v1::Task>> {
-    Ok(client.tasks().list(v1::ListTasksRequest::default()).await?.into_inner().tasks)
-}
-
-pub async fn list_for_service(client: &Client, service: &v1::Service) -> Result<Vec<v1::Task>> {
-    let request = v1::ListTasksRequest { service_id: service.id.clone(), ..Default::default() };
-    Ok(client.tasks().list(request).await?.into_inner().tasks)
-}
-
-/// Whether the task's container runs. The task stays in the starting state until its health check passes.
-pub fn has_container(task: &v1::Task) -> bool {
-    let state = task.status.as_ref().map(v1::TaskStatus::state);
-    matches!(state, Some(v1::TaskState::Starting | v1::TaskState::Running))
-}
-
-pub fn has_ended(task: &v1::Task) -> bool {
-    task.status.as_ref().is_some_and(|status| status.state() >= v1::TaskState::Complete)
 }

@@ -1,6 +1,6 @@
 //! Converts a container's exit into the task status that the operator sees.
 
-use swarm_model::{Limits, TaskState, TaskStatus, Timestamp};
+use swarm_model::{Limits, TaskState, TaskStatus, Timestamp, format_size};
 
 use crate::Exit;
 use crate::task::error_status;
@@ -43,16 +43,6 @@ fn disk_limit_message(limit_bytes: u64) -> String {
         "the container's writable layer exceeded the limit of {limit}: raise --limit-disk, or write \
          to a volume"
     )
-}
-
-/// Formats a size in the largest binary unit that represents it exactly.
-fn format_size(bytes: u64) -> String {
-    const UNITS: [(u32, &str); 3] = [(30, "GiB"), (20, "MiB"), (10, "KiB")];
-    let exact = UNITS.into_iter().find(|(shift, _)| bytes != 0 && bytes.trailing_zeros() >= *shift);
-    match exact {
-        Some((shift, unit)) => format!("{} {unit}", bytes >> shift),
-        None => format!("{bytes} bytes"),
-    }
 }
 
 #[cfg(test)]

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use swarm_model::{Cluster, HostKeys, ProxyOptions, RoutedService, RoutesDelta, ServiceId, TableVersion};
+use swarm_model::{
+    Cluster, HostKeys, ProxyOptions, RoutedService, RoutesDelta, ServiceId, TableVersion, merge_rows,
+};
 
 use crate::down_backends::{ExcludedBackends, SkippedBackends};
 use crate::table_version::{UpdateVerdict, VersionTracker};
@@ -48,8 +50,8 @@ impl RoutesFollower {
         let routes = Arc::make_mut(&mut self.routes);
         routes.version = delta.version;
         routes.options = delta.options;
-        apply_row_changes(&mut routes.services, delta.services);
-        apply_row_changes(&mut routes.hosts, delta.hosts);
+        merge_rows(&mut routes.services, delta.services);
+        merge_rows(&mut routes.hosts, delta.hosts);
         self.is_dirty = true;
         verdict
     }
@@ -84,14 +86,5 @@ impl RoutesFollower {
             }
         }
         Some(table)
-    }
-}
-
-fn apply_row_changes<K: Ord, V>(rows: &mut BTreeMap<K, V>, changes: BTreeMap<K, Option<V>>) {
-    for (key, row) in changes {
-        match row {
-            Some(row) => rows.insert(key, row),
-            None => rows.remove(&key),
-        };
     }
 }

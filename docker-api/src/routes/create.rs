@@ -148,7 +148,7 @@ impl Draft<'_> {
 
 /// Lists the options in use that the managers drop while the cluster is being upgraded to state format 14.
 fn format_14_options(spec: Option<&v1::ServiceSpec>) -> Vec<&'static str> {
-    let Some(options) = spec.and_then(|spec| spec.task.as_ref()?.container.as_ref()) else {
+    let Some(options) = spec.and_then(v1::ServiceSpec::container) else {
         return Vec::new();
     };
     let all = [

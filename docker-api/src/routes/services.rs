@@ -88,7 +88,7 @@ fn to_json(
         }
     }
     // Docker fills in the endpoint only when it allocates a port or a network for the service.
-    let container = service.spec.as_ref().and_then(|spec| spec.task.as_ref()?.container.as_ref());
+    let container = service.spec.as_ref().and_then(v1::ServiceSpec::container);
     if service.ports.is_empty() && container.is_none_or(|it| it.networks.is_empty()) {
         object["Endpoint"]["Spec"] = json!({});
     } else if !endpoint.is_null() {

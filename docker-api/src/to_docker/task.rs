@@ -102,7 +102,7 @@ fn task_status(task: &v1::Task) -> docker::TaskStatus {
 }
 
 pub fn desired_state(task: &v1::Task) -> &'static str {
-    let has_ended = task.status.as_ref().is_some_and(|status| status.state() >= v1::TaskState::Complete);
+    let has_ended = task.state() >= v1::TaskState::Complete;
     match task.desired() {
         v1::DesiredState::Ready | v1::DesiredState::Running if has_ended => "shutdown",
         v1::DesiredState::Unspecified => "unknown",

@@ -6,7 +6,7 @@ use swarm_manager_core::api::{EventQuery, EventView, QueryStart};
 use swarm_model::legacy_text::audit;
 use swarm_model::{
     ChangeDetail, ChangeRecord, DowntimeCause, Event, EventId, EventPayload, MAX_CHANGE_BYTES, NodeRecord,
-    ObjectKind, OperatorRole, ShutdownNotice, TaskRecord, TaskStep, Timestamp, shorten,
+    ObjectKind, ShutdownNotice, TaskRecord, TaskStep, Timestamp, shorten,
 };
 use swarm_proto::convert::WireField;
 use swarm_proto::v1::events_server::Events;
@@ -46,7 +46,7 @@ pub(super) fn wire_event(view: &EventView) -> v1::Event {
     let event = v1::Event {
         at: Some(v1::EventId { index: id.index, position: id.position }),
         time: time.as_micros(),
-        kind: wire_kind(view.event.kind()) as i32,
+        kind: v1::ObjectKind::from(view.event.kind()) as i32,
         node_hostname: view.node_hostname.clone(),
         ..v1::Event::default()
     };
@@ -60,11 +60,7 @@ pub(super) fn wire_event(view: &EventView) -> v1::Event {
 }
 
 fn change_event(event: v1::Event, change: &ChangeRecord) -> v1::Event {
-    let role = change.by.as_ref().map_or(v1::OperatorRole::Unspecified, |by| match by.role {
-        OperatorRole::ReadOnly => v1::OperatorRole::ReadOnly,
-        OperatorRole::Deployer => v1::OperatorRole::Deployer,
-        OperatorRole::Admin => v1::OperatorRole::Admin,
-    });
+    let role = change.by.as_ref().map_or(v1::OperatorRole::Unspecified, |by| by.role.into());
     let mut event = v1::Event {
         verb: change.verb.clone(),
         id: change.id.clone(),
@@ -168,24 +164,7 @@ fn task_event(event: v1::Event, task: &TaskRecord, hostname: &str) -> v1::Event 
     }
 }
 
-pub(super) fn wire_kind(kind: ObjectKind) -> v1::ObjectKind {
-    match kind {
-        ObjectKind::Cluster => v1::ObjectKind::Cluster,
-        ObjectKind::Operator => v1::ObjectKind::Operator,
-        ObjectKind::Node => v1::ObjectKind::Node,
-        ObjectKind::Service => v1::ObjectKind::Service,
-        ObjectKind::Image => v1::ObjectKind::Image,
-        ObjectKind::Task => v1::ObjectKind::Task,
-        ObjectKind::Secret => v1::ObjectKind::Secret,
-        ObjectKind::Config => v1::ObjectKind::Config,
-        ObjectKind::Volume => v1::ObjectKind::Volume,
-        ObjectKind::Registry => v1::ObjectKind::Registry,
-        ObjectKind::Network => v1::ObjectKind::Network,
-        ObjectKind::Stack => v1::ObjectKind::Stack,
-    }
-}
-
 pub(super) fn model_kind(kind: v1::ObjectKind) -> Result<ObjectKind, Status> {
-    let known = ObjectKind::ALL.into_iter().find(|known| wire_kind(*known) == kind);
+    let known = ObjectKind::ALL.into_iter().find(|known| v1::ObjectKind::from(*known) == kind);
     known.ok_or_else(|| Status::invalid_argument("unknown event type in the filter"))
 }

@@ -213,7 +213,8 @@ fn wire_overview(operations: &Operations, view: &OverviewView) -> v1::ClusterOve
 }
 
 fn wire_subject(subject: &Subject) -> v1::Subject {
-    let (kind, id, name) = (events::wire_kind(subject.kind) as i32, subject.id.clone(), subject.name.clone());
+    let (kind, id, name) =
+        (v1::ObjectKind::from(subject.kind) as i32, subject.id.clone(), subject.name.clone());
     v1::Subject { kind, id, name }
 }
 

@@ -134,10 +134,10 @@ pub struct BackupSchedule {
     /// The number of scheduled backups to keep. Older backups are deleted; manual backups do not count.
     pub keep: u32,
     /// The newest backup of each of this many days (UTC) is kept too.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub keep_daily: u32,
     /// The newest backup of each of this many ISO weeks is kept too.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub keep_weekly: u32,
     /// The age public keys to which backups are encrypted. If empty, they are not encrypted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -171,10 +171,6 @@ pub enum FirstBackup {
     UnlessReplacing,
     /// An operator has accepted that the backup may replace such backups.
     Unconditional,
-}
-
-fn is_zero(count: &u32) -> bool {
-    *count == 0
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -40,51 +40,51 @@ pub struct Cluster {
     pub former_roots: Vec<String>,
     #[serde(default)]
     pub autolock: Autolock,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub node_loss: NodeLossTimeouts,
     /// The format of the replicated state, which every manager can read. It rises when the last manager is upgraded.
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub format: u32,
     /// The host paths that deployers may bind-mount, including their subdirectories. The list is sorted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub bind_paths: Vec<String>,
     /// The HTTP port on which each node reports to load balancers which published ports it serves. 0 disables it.
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub health_port: u16,
     /// How long nodes keep removed data. `None` means [`crate::TrashTerms::DEFAULT_RETENTION`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trash_retention: Option<Duration>,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub data_port: DataPort,
     /// Nodes must replace tunnel keys that are older than this time. With `None`, they rotate on their own schedule.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tunnel_keys_since: Option<Timestamp>,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub encryption: ClusterEncryption,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub privileges: PrivilegeProfile,
     /// The URL to which the leader posts new and resolved problems.
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub alert_webhook: Option<Secret>,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub alert_format: AlertFormat,
     /// The unresolved problems that the webhook has received, by ID.
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub announced_problems: BTreeMap<String, AnnouncedProblem>,
     /// Where removed services left bind-mount data, oldest first. A recreated service returns to those nodes.
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub removed_binds: Vec<crate::RemovedBinds>,
     /// The last delivery error, while deliveries to the alert webhook keep failing.
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub alert_failure: Option<String>,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub issuers: crate::Issuers,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub proxy: crate::ProxySettings,
     /// The schedule on which the leader backs up the cluster state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backups: Option<Box<crate::BackupSchedule>>,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub docker_settings: DockerSettings,
 }
 
@@ -129,7 +129,7 @@ pub struct AnnouncedProblem {
     pub title: String,
     pub is_warning: bool,
     /// The labels by which Alertmanager identifies the alert. Empty for other formats.
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub labels: BTreeMap<String, String>,
 }
 
@@ -163,7 +163,7 @@ impl AlertFormat {
     }
 
     pub fn is_default(&self) -> bool {
-        is_default(self)
+        crate::is_default(self)
     }
 
     /// The advice for a webhook whose URL belongs to this format's service, but which has another format.
@@ -203,10 +203,6 @@ impl Default for NodeLossTimeouts {
         let long_timeout = Duration::from_secs(30);
         Self { host: Duration::from_millis(1_500), agent: long_timeout, mass_outage: long_timeout }
     }
-}
-
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
 }
 
 fn max_certificate_life() -> Duration {

@@ -120,7 +120,7 @@ pub use name::{
 };
 pub use network::{
     Endpoint, EndpointMode, Network, NetworkChange, NetworkService, NetworkSpec, NetworkTable, NetworksDelta,
-    StaticAddress, TaskNetwork, embed_in_ipv6, extract_ipv4,
+    StaticAddress, TaskNetwork, embed_in_ipv6, extract_ipv4, merge_rows,
 };
 pub use node::{
     Availability, EngineDescription, MAX_CERTIFICATE_LIFE, Node, NodeRole, NodeSpec, NodeState, Platform,
@@ -178,3 +178,7 @@ pub use volume::{
     SnapshotVersion, Volume, VolumeMove, VolumeScope, VolumeSize, WarmCopy,
 };
 pub use volume_host_path::{HostSource, VolumeHostPath};
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}

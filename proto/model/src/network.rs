@@ -235,7 +235,7 @@ impl NetworkTable {
     }
 }
 
-fn merge_rows<K: Ord, V>(rows: &mut BTreeMap<K, V>, changes: BTreeMap<K, Option<V>>) {
+pub fn merge_rows<K: Ord, V>(rows: &mut BTreeMap<K, V>, changes: BTreeMap<K, Option<V>>) {
     for (key, row) in changes {
         match row {
             Some(row) => rows.insert(key, row),

@@ -138,15 +138,21 @@ impl Service {
         self.spec.mode.slot_count().unwrap_or(0)
     }
 
-    /// Returns the spec that an automatic rollback could restore, if any, and then the current spec.
-    pub fn active_specs(&self) -> impl Iterator<Item = &Arc<ServiceSpec>> {
-        let before = self.update.as_ref().and_then(|update| match update.state {
-            UpdateState::Updating | UpdateState::Paused => self.revisions.get(&update.from_revision),
+    /// Returns the revision that the current update may automatically roll back to.
+    pub fn rollback_revision(&self) -> Option<u64> {
+        let update = self.update.as_ref()?;
+        match update.state {
+            UpdateState::Updating | UpdateState::Paused => Some(update.from_revision),
             UpdateState::Completed
             | UpdateState::RollbackStarted
             | UpdateState::RollbackPaused
             | UpdateState::RollbackCompleted => None,
-        });
+        }
+    }
+
+    /// Returns the spec that an automatic rollback could restore, if any, and then the current spec.
+    pub fn active_specs(&self) -> impl Iterator<Item = &Arc<ServiceSpec>> {
+        let before = self.rollback_revision().and_then(|revision| self.revisions.get(&revision));
         before.into_iter().chain([&self.spec])
     }
 

@@ -256,7 +256,7 @@ pub struct Assignment {
     #[serde(default)]
     pub volume_epochs: BTreeMap<String, u64>,
     /// The mounted volumes that are host paths on this node.
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub volume_sources: BTreeMap<String, crate::HostSource>,
     #[serde(rename = "given_names", default)]
     pub named_resources: NamedResources,
@@ -271,30 +271,26 @@ pub struct Assignment {
     pub privileges: PrivilegeProfile,
     /// The consecutive restarts of the slot that led to this task. They count against `max_attempts` when the agent restarts
     /// the container without a manager.
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub earlier_restarts: u32,
     /// The container ports that the proxies connect to.
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub route_ports: BTreeSet<u16>,
     /// The container ports that need a listener before the task counts as running.
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub required_ports: BTreeSet<u16>,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub waivable_ports: crate::WaivablePorts,
     /// The container's writable layer is kept after the task stops, for the next task of the slot.
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub keeps_files: bool,
     /// The service may be put to sleep, so the image is kept after the task stops, and a start should be fast.
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub can_sleep: bool,
     /// The service's version if it is a standalone container, whose live settings may change. Otherwise 0. It is not
     /// stored, so a new agent process applies the settings again.
     #[serde(skip)]
     pub settings_version: u64,
-}
-
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
 }
 
 fn is_strict(profile: &PrivilegeProfile) -> bool {

@@ -56,83 +56,83 @@ pub struct ContainerSpec {
     /// The time between the stop signal and SIGKILL.
     pub stop_grace_period: Duration,
     /// `None` selects the image's health check, if it has one.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "crate::is_default")]
     pub health: Option<HealthCheck>,
     /// Runs after the container has started. The task counts as running only after this hook.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "crate::is_default")]
     pub post_start: Option<Hook>,
     /// Runs before the stop signal is sent.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "crate::is_default")]
     pub pre_stop: Option<Hook>,
     /// Grants all capabilities and devices, and hides no kernel interfaces.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "crate::is_default")]
     pub privileged: bool,
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "crate::is_default")]
     pub devices: Vec<Device>,
     /// CDI devices, e.g. `nvidia.com/gpu=0`, with everything that their vendors' specs add to the container.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "crate::is_default")]
     pub named_devices: Vec<String>,
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "crate::is_default")]
     pub host_network: bool,
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "crate::is_default")]
     pub host_pid: bool,
     /// Whether a user namespace maps the container's users, including root, to unprivileged host UIDs.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "crate::is_default")]
     pub private_users: bool,
     /// Whether setuid programs such as `sudo` may gain privileges.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "crate::is_default")]
     pub new_privileges: bool,
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "crate::is_default")]
     pub seccomp_unconfined: bool,
     /// The size of `/dev/shm`. `None` selects 64 MiB.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "crate::is_default")]
     pub shm_bytes: Option<u64>,
     /// The name servers, search domains and options for `/etc/resolv.conf`. An empty list selects the node's values.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "crate::is_default")]
     pub dns: Vec<String>,
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "crate::is_default")]
     pub dns_search: Vec<String>,
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "crate::is_default")]
     pub dns_options: Vec<String>,
     /// From -1000 to 1000. The OOM killer prefers containers with a higher value.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "crate::is_default")]
     pub oom_score_adj: i32,
     /// The weight on a contended CPU, where 1024 equals one CPU. `None` derives it from the CPU reservation.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "crate::is_default")]
     pub cpu_shares: Option<u64>,
     /// The CPUs and memory nodes that the container may use, e.g. `0-3,5`.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "crate::is_default")]
     pub cpuset_cpus: Option<String>,
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "crate::is_default")]
     pub cpuset_mems: Option<String>,
     /// The limit for memory plus swap, or [`ContainerSpec::UNLIMITED_SWAP`]. `None` allows no swap beyond the memory limit.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "crate::is_default")]
     pub memory_swap_bytes: Option<u64>,
     /// The weight on a contended disk, from 10 to 1000.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "crate::is_default")]
     pub blkio_weight: Option<u32>,
     /// Whether stdin is connected to the first client that attaches. It closes when that client's input ends.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "crate::is_default")]
     pub open_stdin: bool,
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "crate::is_default")]
     pub files: Vec<FileUse>,
     /// The generic resources to reserve on the node, by kind. The task receives its units in environment variables.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "crate::is_default")]
     pub generic_resources: BTreeMap<String, GenericDemand>,
     /// The overlay networks to attach to, by name, each with the service's aliases on it.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "crate::is_default")]
     pub networks: BTreeMap<String, BTreeSet<String>>,
     /// Makes the task a sidecar, which shares the node and the network namespace of a task of the named service.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "crate::is_default")]
     pub network_of: Option<String>,
     /// The static addresses of the service's only task, by network name.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "crate::is_default")]
     pub chosen_addresses: BTreeMap<String, StaticAddress>,
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "crate::is_default")]
     pub no_network: bool,
     /// If set, a failing health check is reported but never stops the container. While the service has no running task,
     /// peers on its networks can reach the container before it is healthy.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "crate::is_default")]
     pub keep_unhealthy: bool,
     /// The network in `networks` that is `eth0`. Its address is that of the host name, of the default route and of published
     /// ports. `None`: the gateway interface has the default route and receives published traffic.
@@ -145,40 +145,36 @@ pub struct ContainerSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub docker_api: Option<DockerApiAccess>,
     /// Whether that API shows only the containers of the task's own node.
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub docker_api_node_scope: bool,
     /// If set, the environment, host name and mounts are not templates, as in `docker run`.
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub literal_text: bool,
     /// With `None`, output is only stored on the node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_driver: Option<LogDriver>,
     /// The NIS domain name.
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub domain_name: Option<String>,
     /// The MAC address of the gateway interface. It has no effect with a primary network.
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub mac_address: Option<String>,
     /// The period over which the CPU limit is enforced. `None` selects 100 ms.
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub cpu_period: Option<Duration>,
     /// From 0 to 100. Only cgroup v1 has this setting.
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub memory_swappiness: Option<u32>,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub host_uts: bool,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub host_ipc: bool,
     /// The devices that the container may open besides `devices`, in the syntax of [`crate::DeviceCgroupRule`].
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub device_cgroup_rules: Vec<String>,
     /// DNS aliases that only this container resolves, each with the name that it stands for.
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub links: BTreeMap<String, String>,
-}
-
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
 }
 
 impl ContainerSpec {
@@ -255,17 +251,17 @@ pub enum MountKind {
         /// Whether a missing source is created as a directory. A source that the node mounted before is not.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         create: bool,
-        #[serde(default, skip_serializing_if = "is_default")]
+        #[serde(default, skip_serializing_if = "crate::is_default")]
         flags: BindFlags,
     },
     /// A directory on the node that outlives tasks. It is created on first use.
     Volume {
         name: String,
         /// If set, a new volume is not populated with the image's content at the target path.
-        #[serde(default, skip_serializing_if = "is_default")]
+        #[serde(default, skip_serializing_if = "crate::is_default")]
         no_copy: bool,
         /// An existing subdirectory to mount instead of the whole volume. Empty mounts the whole volume.
-        #[serde(default, skip_serializing_if = "is_default")]
+        #[serde(default, skip_serializing_if = "crate::is_default")]
         subpath: String,
     },
     /// A directory that belongs to one task and is deleted with it.
@@ -274,22 +270,22 @@ pub enum MountKind {
     Nfs {
         source: String,
         /// Options in the syntax of `mount`, e.g. `vers=4.2,hard`.
-        #[serde(default, skip_serializing_if = "is_default")]
+        #[serde(default, skip_serializing_if = "crate::is_default")]
         options: String,
     },
     Tmpfs {
         /// `None` allows half of the node's memory.
         size_bytes: Option<u64>,
         /// The permission bits of the mount's root. `None` selects 1777.
-        #[serde(default, skip_serializing_if = "is_default")]
+        #[serde(default, skip_serializing_if = "crate::is_default")]
         mode: Option<u32>,
         /// Whether programs in the mount can be executed.
-        #[serde(default, skip_serializing_if = "is_default")]
+        #[serde(default, skip_serializing_if = "crate::is_default")]
         exec: bool,
         /// The owner of the mount's root.
-        #[serde(default, skip_serializing_if = "is_default")]
+        #[serde(default, skip_serializing_if = "crate::is_default")]
         uid: u32,
-        #[serde(default, skip_serializing_if = "is_default")]
+        #[serde(default, skip_serializing_if = "crate::is_default")]
         gid: u32,
     },
 }

@@ -39,7 +39,7 @@ pub struct Volume {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backups: Option<BackupSchedule>,
     /// The desired number of warm copies: standby replicas on other nodes that are a few seconds old.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub warm_copies: u32,
     /// The existing and planned warm copies, by node. A warm copy does not add its node to `nodes`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -71,10 +71,6 @@ pub struct Volume {
     /// Whether the volume has an owner only because of tasks whose containers never started.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unwritten: bool,
-}
-
-fn is_zero(number: &u32) -> bool {
-    *number == 0
 }
 
 /// A replica of a volume on another node, a few seconds behind the original.

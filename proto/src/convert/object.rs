@@ -41,6 +41,9 @@ enums! {
     };
     StackState as stack::State: "stack state" { Deploying, Done, Failed, RollingBack, RolledBack, Removing };
     OperatorRole: "operator role" { ReadOnly, Deployer, Admin };
+    ObjectKind: "object type" {
+        Cluster, Operator, Node, Service, Image, Task, Secret, Config, Volume, Registry, Network, Stack,
+    };
 }
 
 /// Truncates a status text, so that an agent cannot exhaust the leader's memory.

@@ -45,9 +45,7 @@ impl OidcRuleArgs {
         };
         let read = |path: &PathBuf| {
             let text = std::fs::File::open(path).and_then(|it| text_file::read(it, OidcRule::MAX_CA_BYTES));
-            text.map_err(|error| {
-                Failure::failed(format!("cannot read {}", path.display())).cause(error.to_string())
-            })
+            text.map_err(|error| Failure::unreadable(path.display(), error))
         };
         let claims = self.claim.iter().cloned().map(|(name, pattern)| Claim { name, pattern });
         Ok(Some(v1::OidcRule {

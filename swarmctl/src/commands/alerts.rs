@@ -23,7 +23,7 @@ pub async fn update(client: &Client, url: Option<String>, format: Option<AlertFo
     if keep_url || !new_format.is_default() {
         require_format(client, MIN_STATE_FORMAT, "--alert-format").await?;
     }
-    let before = client.clusters().get(v1::GetClusterRequest {}).await?.into_inner();
+    let before = client.get_cluster().await?;
     let old_format = fetch_format(client, &before).await?;
     let url = url.filter(|_| !is_removal).unwrap_or_default();
     let request = v1::SetAlertWebhookRequest { url, format: new_format.to_wire(), keep_url };

@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use swarm_proto::v1;
 
-use super::encryption::get_cluster;
 use crate::client::Client;
 use crate::failure::{Failure, Result};
 use crate::interrupt::wait_for_ctrl_c;
@@ -17,7 +16,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub async fn run(client: &Client, rotate: bool, detach: bool, quiet: bool) -> Result<()> {
     if !rotate {
-        let cluster = get_cluster(client).await?;
+        let cluster = client.get_cluster().await?;
         print!("{}", cluster.root_certificate);
         if let (Some(rotation), false) = (cluster.rotation, quiet) {
             eprintln!("this root certificate is being replaced: {}", progress_line(&rotation));
@@ -53,7 +52,7 @@ async fn await_rotation(client: &Client, new_root: &str, quiet: bool) -> Result<
     let (started, mut responded_at) = (Instant::now(), Instant::now());
     let mut shown = Vec::new();
     loop {
-        match get_cluster(client).await {
+        match client.get_cluster().await {
             Ok(cluster) if cluster.root_certificate == new_root => return Ok(new_root.to_owned()),
             Ok(cluster) => {
                 responded_at = Instant::now();

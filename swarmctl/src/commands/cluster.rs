@@ -188,7 +188,7 @@ async fn set_privileges(client: &Client, privileges: Option<Privileges>) -> Resu
 }
 
 pub async fn fetch_privilege_profile(client: &Client) -> Result<v1::PrivilegeProfile> {
-    Ok(client.clusters().get(v1::GetClusterRequest {}).await?.into_inner().privileges())
+    Ok(client.get_cluster().await?.privileges())
 }
 
 async fn set_node_loss_timeouts(client: &Client, timeouts: &NodeLossArgs) -> Result<()> {
@@ -339,7 +339,7 @@ async fn info(client: &Client, format: &Format) -> Result<()> {
 type Fields = Vec<(&'static str, String)>;
 
 async fn cluster_fields(client: &Client, with_id: bool) -> Result<Fields> {
-    let cluster = client.clusters().get(v1::GetClusterRequest {}).await?.into_inner();
+    let cluster = client.get_cluster().await?;
     let encryption = encryption::status_text(cluster.encryption());
     let privileges = match cluster.privileges() {
         v1::PrivilegeProfile::Docker => "docker",

@@ -100,9 +100,7 @@ pub fn open_archive(name: &str, file: Option<&Path>) -> Result<Box<dyn Read + Se
     match file.filter(|file| *file != Path::new("-")) {
         Some(file) => match File::open(file) {
             Ok(archive) => Ok(Box::new(archive)),
-            Err(error) => {
-                Err(Failure::failed(format!("cannot read {}", file.display())).cause(error.to_string()))
-            }
+            Err(error) => Err(Failure::unreadable(file.display(), error)),
         },
         None if io::stdin().is_terminal() => {
             Err(Failure::usage("no archive was given").hint(format!("swarmctl volume import {name} FILE")))

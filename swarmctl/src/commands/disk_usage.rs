@@ -47,7 +47,7 @@ impl Usage {
 
 /// Counts a layer once, however many images share it.
 async fn image_usage(client: &Client) -> Result<Usage> {
-    let services = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
+    let services = client.list_services().await?;
     let used: Vec<_> =
         services.into_iter().filter_map(|service| service.spec?.task?.container?.image).collect();
     let images = client.images().list(v1::ListImagesRequest {}).await?.into_inner().images;
@@ -69,7 +69,7 @@ async fn image_usage(client: &Client) -> Result<Usage> {
 
 /// Sums the sizes of the volumes' copies on all nodes.
 async fn volume_usage(client: &Client) -> Result<Usage> {
-    let mut volumes = client.volumes().list(v1::ListVolumesRequest {}).await?.into_inner().volumes;
+    let mut volumes = client.list_volumes().await?;
     volumes.retain(|volume| !volume.removed);
     if volumes.iter().flat_map(|volume| &volume.copies).any(|copy| copy.bytes.is_none() || copy.more) {
         eprintln!("note: some volumes have not been measured completely, so their size is a lower bound");

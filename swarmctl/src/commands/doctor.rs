@@ -97,7 +97,7 @@ async fn check_cluster(client: &Client) -> Vec<v1::Finding> {
         |text: String| new_finding("warm copies", Warning, &text, "swarmctl volume inspect shows all copies");
     findings.extend(volumes.iter().flat_map(warm_copies::problems).map(warm_copy_warning));
     findings.extend(check_backups(&volumes));
-    if let Ok(cluster) = encryption::get_cluster(client).await {
+    if let Ok(cluster) = client.get_cluster().await {
         findings.extend(encryption::findings(&cluster));
     }
     let networks = client.networks().list(v1::ListNetworksRequest {}).await;

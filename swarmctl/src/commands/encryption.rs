@@ -26,7 +26,7 @@ pub async fn set(client: &Client, encrypt: bool) -> Result<()> {
     }
     let deadline = Instant::now() + SETUP_TIMEOUT;
     loop {
-        let cluster = get_cluster(client).await?;
+        let cluster = client.get_cluster().await?;
         match cluster.encryption() {
             On => {
                 println!("All container traffic between nodes is now encrypted.");
@@ -44,10 +44,6 @@ pub async fn set(client: &Client, encrypt: bool) -> Result<()> {
             }
         }
     }
-}
-
-pub async fn get_cluster(client: &Client) -> Result<v1::Cluster> {
-    Ok(client.clusters().get(v1::GetClusterRequest {}).await?.into_inner())
 }
 
 pub const fn status_text(encryption: v1::ClusterEncryption) -> &'static str {

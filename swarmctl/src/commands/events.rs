@@ -33,10 +33,7 @@ pub async fn run(client: &Client, args: EventsArgs) -> Result<()> {
     let interrupt = wait_for_ctrl_c();
     tokio::pin!(interrupt);
     loop {
-        let subscribed = client.retry(|| {
-            let (mut events, request) = (client.events(), request.clone());
-            async move { events.subscribe(request).await }
-        });
+        let subscribed = client.retry(|| async { client.events().subscribe(request.clone()).await });
         let mut stream = subscribed.await?.into_inner();
         loop {
             let event = tokio::select! {
@@ -163,9 +160,7 @@ fn actor_label(event: &v1::Event) -> String {
 fn actor_role_name(event: &v1::Event) -> &'static str {
     match event.actor_role() {
         v1::OperatorRole::Unspecified => "",
-        v1::OperatorRole::ReadOnly => "read-only",
-        v1::OperatorRole::Deployer => "deployer",
-        v1::OperatorRole::Admin => "admin",
+        role => super::operator::role_name(role),
     }
 }
 

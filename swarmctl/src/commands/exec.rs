@@ -29,7 +29,7 @@ use terminal::{RawModeGuard, read_stdin, window_size};
 /// After this many signals, swarmctl stops waiting for a command that ignores them.
 const MAX_INTERRUPTS: u32 = 3;
 /// A shell's exit code for a program killed by a signal is this base plus the signal number.
-const SIGNAL_EXIT_BASE: u8 = 128;
+pub const SIGNAL_EXIT_BASE: u8 = 128;
 
 pub enum SessionOutcome {
     Exited(i32),

@@ -7,11 +7,11 @@ use swarm_compose::text_file::read_bytes;
 use swarm_docker::inspect;
 use swarm_proto::v1;
 
-use super::{for_each_name, print_objects};
+use super::{for_each_name, print_list, print_objects};
 use crate::cli::{FileCommand, FileUpdateArgs, ListArgs, WaitArgs};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
-use crate::output::{ANY_VALUE, Row, filter, join_labels, print, rfc3339, short_id, time_ago};
+use crate::output::{ANY_VALUE, Row, filter, join_labels, rfc3339, short_id, time_ago};
 use crate::services;
 
 /// The read limit, above the maximum size of a secret or config. The managers enforce the exact limit.
@@ -61,9 +61,7 @@ async fn get(client: &Client, kind: v1::FileKind, file: String) -> Result<v1::Fi
 }
 
 fn read(path: &Path) -> Result<Vec<u8>> {
-    let failed = |error: std::io::Error| {
-        Failure::failed(format!("cannot read {}", path.display())).cause(error.to_string())
-    };
+    let failed = |error: std::io::Error| Failure::unreadable(path.display(), error);
     if path == Path::new("-") {
         if std::io::stdin().is_terminal() {
             eprintln!("reading from stdin; press Ctrl-D to finish");
@@ -112,11 +110,7 @@ async fn list(client: &Client, kind: v1::FileKind, args: &ListArgs) -> Result<()
     let keys = [("id", "FullID", ANY_VALUE), ("name", "Name", ANY_VALUE), ("label", "Labels", ANY_VALUE)];
     let mut rows = filter(rows, &args.filter, &keys)?;
     rows.sort_by_key(|row| row.field_text("Name"));
-    if args.quiet {
-        rows.iter().filter_map(|row| row.field_text("FullID")).for_each(|id| println!("{id}"));
-        return Ok(());
-    }
-    print(&rows, &args.format.format, &["ID", "NAME", "VERSION", "CREATED", "UPDATED", "USED BY"])
+    print_list(&rows, args, "FullID", &["ID", "NAME", "VERSION", "CREATED", "UPDATED", "USED BY"])
 }
 
 fn current_version(file: &v1::FileObject) -> u64 {

@@ -13,12 +13,12 @@ use swarm_proto::v1;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio_stream::StreamExt;
 
-use super::for_each_name;
+use super::{for_each_name, print_list};
 use crate::atomic_file::AtomicFile;
 use crate::cli::{ImageCommand, ListArgs};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
-use crate::output::{ANY_VALUE, Row, filter, format_size, print, rfc3339, time_ago};
+use crate::output::{ANY_VALUE, Row, filter, format_size, rfc3339, time_ago};
 
 const CHUNK_BYTES: usize = 512 << 10;
 
@@ -57,9 +57,7 @@ async fn load(client: &Client, input: Option<PathBuf>, stack: Option<String>, qu
     }
     let (reader, total): (Box<dyn AsyncRead + Send + Unpin>, Option<u64>) = match &input {
         Some(path) => {
-            let open = |error: std::io::Error| {
-                Failure::failed(format!("cannot read {}", path.display())).cause(error.to_string())
-            };
+            let open = |error: std::io::Error| Failure::unreadable(path.display(), error);
             let file = tokio::fs::File::open(path).await.map_err(open)?;
             let metadata = file.metadata().await.map_err(open)?;
             if metadata.is_dir() {
@@ -240,11 +238,7 @@ async fn list(client: &Client, name: Option<String>, args: &ListArgs) -> Result<
         &others,
         &[("name", "Repository", ANY_VALUE), ("reference", "Name", ANY_VALUE), ("tag", "Tag", ANY_VALUE)],
     )?;
-    if args.quiet {
-        rows.iter().filter_map(|row| row.field_text("Digest")).for_each(|digest| println!("{digest}"));
-        return Ok(());
-    }
-    print(&rows, &args.format.format, &["REPOSITORY", "TAG", "IMAGE ID", "CREATED", "SIZE"])
+    print_list(&rows, args, "Digest", &["REPOSITORY", "TAG", "IMAGE ID", "CREATED", "SIZE"])
 }
 
 fn image_row(image: &v1::Image, full: bool) -> Row {

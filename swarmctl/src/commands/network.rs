@@ -11,12 +11,11 @@ use swarm_proto::v1;
 use tonic::Code;
 
 use super::recovery::confirm;
-use super::{encryption, for_each_name, print_objects};
+use super::{for_each_name, print_objects};
 use crate::cli::{CreateNetworkArgs, ListArgs, NetworkCommand, NetworkOption, PruneArgs};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
 use crate::output::{ANY_VALUE, Row, filter, print, rfc3339, short_id, time_ago};
-
 pub use connections::connections;
 
 /// How long `network rm` waits for the tasks of removed or disconnected services to stop.
@@ -93,7 +92,7 @@ async fn list_networks(client: &Client) -> Result<Vec<v1::Network>> {
 
 async fn list(client: &Client, args: &ListArgs) -> Result<()> {
     let networks = list_networks(client).await?;
-    let cluster = encryption::get_cluster(client).await?;
+    let cluster = client.get_cluster().await?;
     let rows = networks.iter().map(|network| {
         let encrypted = match cluster.encryption() {
             _ if network.encrypted => "yes",

@@ -132,7 +132,7 @@ async fn set_role(client: &Client, nodes: Vec<String>, role: Role) -> Result<()>
 
 /// Warns if two managers remain. That is worse than one manager, because the quorum needs both.
 async fn warn_if_two_managers(client: &Client) -> Result<()> {
-    let nodes = client.nodes().list(v1::ListNodesRequest {}).await?.into_inner().nodes;
+    let nodes = client.list_nodes().await?;
     let managers = nodes
         .iter()
         .filter(|node| node.spec.as_ref().is_some_and(|spec| spec.role() == v1::NodeRole::Manager));
@@ -192,7 +192,7 @@ async fn list(client: &Client, args: &ListArgs) -> Result<()> {
     } else {
         client.local("node ls")?.status(v1::LocalStatusRequest {}).await?.into_inner().node_id
     };
-    let mut nodes = client.nodes().list(v1::ListNodesRequest {}).await?.into_inner().nodes;
+    let mut nodes = client.list_nodes().await?;
     nodes.sort_by(|a, b| hostname(a).cmp(hostname(b)));
     let rows = nodes.iter().map(|node| node_row(node, &local_id, args)).collect();
     let keys = [

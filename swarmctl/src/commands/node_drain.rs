@@ -12,7 +12,6 @@ use crate::cli::{Availability, DrainArgs, NodeChange};
 use crate::client::Client;
 use crate::failure::Result;
 use crate::flags::Mode;
-use crate::services;
 
 const MAX_LISTED_NAMES: usize = 10;
 /// While `cluster maintain` has drained a node, this label holds the availability to restore.
@@ -46,8 +45,8 @@ pub async fn run(client: &Client, args: DrainArgs) -> Result<()> {
 
 /// Prints the tasks with data that a drain stops, and returns whether there are any.
 pub async fn print_warning(client: &Client, node: &v1::Node) -> Result<bool> {
-    let services = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
-    let names = tasks_with_data(&services, &services::list_all(client).await?, &node.id);
+    let services = client.list_services().await?;
+    let names = tasks_with_data(&services, &client.list_tasks().await?, &node.id);
     if !names.is_empty() {
         eprintln!(
             "Tasks with data on {}: {}. These tasks stop until the node is active again. To move their volumes to \
@@ -58,11 +57,6 @@ pub async fn print_warning(client: &Client, node: &v1::Node) -> Result<bool> {
         );
     }
     Ok(!names.is_empty())
-}
-
-/// Whether the task runs or is about to run.
-pub fn is_live(task: &v1::Task) -> bool {
-    task.desired() <= v1::DesiredState::Running && !services::has_ended(task)
 }
 
 /// Returns the names of the live tasks that can run only on the node, because it has their data. The
@@ -88,16 +82,12 @@ pub fn tasks_with_data(services: &[v1::Service], tasks: &[v1::Task], node_id: &s
             }
         }
     };
-    names.extend(tasks.iter().filter(|task| is_live(task)).filter_map(name));
+    names.extend(tasks.iter().filter(|task| task.is_live()).filter_map(name));
     names.into_iter().collect()
 }
 
 fn writes_to_volume(spec: &v1::ServiceSpec) -> bool {
-    let mut mounts =
-        spec.task.iter().flat_map(|task| &task.container).flat_map(|container| &container.mounts);
-    mounts.any(|it| {
-        !it.read_only && matches!(&it.kind, Some(v1::mount::Kind::VolumeName(name)) if !name.is_empty())
-    })
+    spec.volume_mounts().any(|(mount, _)| !mount.read_only)
 }
 
 pub fn format_names(names: &[String]) -> String {

@@ -61,7 +61,7 @@ pub fn print_pretty(node: &v1::Node) {
 
 /// Prints one row per file system of each node.
 pub async fn print_disks(client: &Client, format: &Format) -> Result<()> {
-    let mut nodes = client.nodes().list(v1::ListNodesRequest {}).await?.into_inner().nodes;
+    let mut nodes = client.list_nodes().await?;
     nodes.sort_by(|a, b| hostname(a).cmp(hostname(b)));
     let shows_paths = nodes.iter().any(|node| disks(node).len() > 1);
     let rows = nodes

@@ -3,11 +3,12 @@
 use swarm_model::Scope;
 use swarm_proto::v1;
 
+use super::print_list;
 use crate::cli::{ListArgs, OperatorCommand, OperatorRole, OperatorTokenArgs, SetScopeArgs};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
 use crate::older_managers::require_format;
-use crate::output::{ANY_VALUE, Row, filter, print, rfc3339, short_id};
+use crate::output::{ANY_VALUE, Row, filter, rfc3339, short_id};
 
 pub async fn create_token(client: &Client, args: OperatorTokenArgs) -> Result<()> {
     let OperatorTokenArgs { role, name, scope, ttl, quiet } = args;
@@ -132,11 +133,7 @@ pub fn print_accounts(rows: Vec<Row>, args: &ListArgs, headers: &[&str]) -> Resu
     ];
     let mut rows = filter(rows, &args.filter, &keys)?;
     rows.sort_by_key(|row| row.field_text("Name"));
-    if args.quiet {
-        rows.iter().filter_map(|row| row.field_text("Name")).for_each(|name| println!("{name}"));
-        return Ok(());
-    }
-    print(&rows, &args.format.format, headers)
+    print_list(&rows, args, "Name", headers)
 }
 
 fn operator_row(operator: &v1::Operator, full: bool) -> Row {

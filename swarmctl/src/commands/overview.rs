@@ -28,11 +28,7 @@ pub async fn status(client: &Client, args: &StatusArgs) -> Result<ExitCode> {
     if args.watch {
         return watch(client, &args.format.format).await;
     }
-    let response = client.retry(|| {
-        let mut overviews = client.overview();
-        async move { overviews.get(v1::GetOverviewRequest::default()).await }
-    });
-    let overview = response.await?.into_inner();
+    let overview = client.get_overview().await?;
     show(client, &overview, &args.format.format, "").await?;
     Ok(exit_code(&overview))
 }
@@ -107,10 +103,7 @@ pub async fn explain(client: &Client, args: &ExplainArgs) -> Result<()> {
         }
     };
     let request = v1::ExplainRequest { object: object.clone(), kind: kind as i32 };
-    let response = client.retry(|| {
-        let (mut overviews, request) = (client.overview(), request.clone());
-        async move { overviews.explain(request).await }
-    });
+    let response = client.retry(|| async { client.overview().explain(request.clone()).await });
     let explanation = response.await?.into_inner();
     if args.format.format != Format::Table {
         let profile = super::cluster::fetch_privilege_profile(client).await?;

@@ -130,8 +130,7 @@ pub fn verify(path: &Path, identity: Option<&Path>) -> Result<()> {
 /// Validates the whole backup file and returns its header.
 fn read_header(path: &Path, identity: Option<&Path>) -> Result<v1::BackupHeader> {
     let shown = path.display().to_string();
-    let read_failure =
-        |error: std::io::Error| Failure::failed(format!("cannot read {shown}")).cause(error.to_string());
+    let read_failure = |error: std::io::Error| Failure::unreadable(&shown, error);
     let mut file = backup_file::open(path, identity)?;
     let mut reader = BackupDecoder::default();
     let mut buffer = vec![0; CHUNK_BYTES];
@@ -234,7 +233,7 @@ pub async fn restore(
 }
 
 async fn remove_other_nodes(client: &Client, own_id: &str) -> Result<()> {
-    let nodes = client.nodes().list(v1::ListNodesRequest {}).await?.into_inner().nodes;
+    let nodes = client.list_nodes().await?;
     for node in nodes.into_iter().filter(|node| node.id != own_id) {
         client.nodes().remove(v1::RemoveNodeRequest { node_id: node.id, force: true }).await?;
     }

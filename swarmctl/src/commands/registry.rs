@@ -6,11 +6,12 @@ use swarm_compose::text_file;
 use swarm_proto::v1;
 use swarm_proto::v1::update_registry_request::{Credentials, Mirrors};
 
+use super::print_list;
 use crate::cli::{ListArgs, LoginArgs, RegistryArgs, RegistryCommand};
 use crate::client::Client;
 use crate::docker_login;
 use crate::failure::{Failure, Result};
-use crate::output::{ANY_VALUE, Row, filter, print, relative_time, rfc3339, time_ago};
+use crate::output::{ANY_VALUE, Row, filter, relative_time, rfc3339, time_ago};
 use crate::prompt::{self, Echo};
 
 /// The maximum size of a password or certificate bundle that the managers store.
@@ -140,9 +141,7 @@ fn update_request(
         None => None,
         Some("") => Some(String::new()),
         Some(path) => {
-            let unreadable = |error: std::io::Error| {
-                Failure::failed(format!("cannot read {path}")).cause(error.to_string())
-            };
+            let unreadable = |error: std::io::Error| Failure::unreadable(path, error);
             let text = read_pem(path).map_err(unreadable)?;
             if !text.contains("-----BEGIN CERTIFICATE-----") {
                 return Err(Failure::failed(format!("no certificate found in {path}"))
@@ -177,12 +176,8 @@ async fn mirrors_of(client: &Client, name: &str) -> Result<Vec<String>> {
 async fn list(client: &Client, args: &ListArgs) -> Result<()> {
     let rows = list_registries(client).await?.iter().map(registry_row).collect();
     let rows = filter(rows, &args.filter, &[("name", "Name", ANY_VALUE), ("user", "User", ANY_VALUE)])?;
-    if args.quiet {
-        rows.iter().filter_map(|row| row.field_text("Name")).for_each(|name| println!("{name}"));
-        return Ok(());
-    }
     let headers = ["REGISTRY", "USER", "PASSWORD ENDS", "UPDATED", "CONNECTION", "MIRRORS"];
-    print(&rows, &args.format.format, &headers)
+    print_list(&rows, args, "Name", &headers)
 }
 
 fn registry_row(registry: &v1::Registry) -> Row {

@@ -24,7 +24,7 @@ pub enum NodeEvent<'a> {
 
 /// Prints the tasks that have data on the node, and how the change affects them.
 pub async fn warn_about_data(client: &Client, node: &v1::Node, event: &NodeEvent<'_>) -> Result<()> {
-    let services = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
+    let services = client.list_services().await?;
     let affected = services.iter().filter(|service| match event {
         NodeEvent::Removed => true,
         NodeEvent::LabelRemoved(key) => has_label_constraint(service, key),
@@ -57,8 +57,7 @@ pub async fn print_placement_notes(client: &Client, service: &v1::Service) -> Re
     {
         return Ok(());
     }
-    let request = v1::ListTasksRequest { service_id: service.id.clone(), ..Default::default() };
-    let tasks = client.tasks().list(request).await?.into_inner().tasks;
+    let tasks = client.tasks_of(&service.id).await?;
     let runs = |it: &&v1::TaskStatus| it.state() == v1::TaskState::Running && !it.message.is_empty();
     let with_message = tasks.iter().filter_map(|task| Some((task, task.status.as_ref().filter(runs)?)));
     for (task, status) in with_message.take(MAX_LISTED_TASKS) {
@@ -76,7 +75,7 @@ fn has_label_constraint(service: &v1::Service, key: &str) -> bool {
 }
 
 fn tasks_with_data<'a>(service: &'a v1::Service, node: &'a str) -> impl Iterator<Item = String> + 'a {
-    let name = service.spec.as_ref().map_or("", |spec| &spec.name);
+    let name = service.name();
     let here = service.data.iter().filter(move |owner| owner.node_id == node);
     here.map(move |owner| format!("{name}.{}", owner.slot))
 }
@@ -84,7 +83,7 @@ fn tasks_with_data<'a>(service: &'a v1::Service, node: &'a str) -> impl Iterator
 pub async fn relocate(client: &Client, args: &RelocateArgs, wait: &WaitArgs) -> Result<()> {
     let name = &args.service;
     let service = client.services().get(v1::GetServiceRequest { service: name.clone() }).await?.into_inner();
-    let nodes = client.nodes().list(v1::ListNodesRequest {}).await?.into_inner().nodes;
+    let nodes = client.list_nodes().await?;
     let node_of = |owner: &v1::DataOwner| nodes.iter().find(|node| node.id == owner.node_id);
     let selected: Vec<&v1::DataOwner> = match args.slot {
         Some(slot) => service.data.iter().filter(|owner| owner.slot == slot).collect(),
@@ -105,7 +104,7 @@ pub async fn relocate(client: &Client, args: &RelocateArgs, wait: &WaitArgs) -> 
         };
         return Err(Failure::failed(what).hint(format!("swarmctl service ps {name}")));
     }
-    let volumes = client.volumes().list(v1::ListVolumesRequest {}).await?.into_inner().volumes;
+    let volumes = client.list_volumes().await?;
     for owner in &selected {
         let engine = node_of(owner).and_then(|node| node.engine.as_ref());
         let hostname = engine.map_or("a removed node", |engine| &engine.hostname);
@@ -140,9 +139,7 @@ pub async fn relocate(client: &Client, args: &RelocateArgs, wait: &WaitArgs) -> 
     let slots = selected.iter().map(|owner| owner.slot).collect();
     let request = v1::RelocateServiceRequest { service_id: service.id.clone(), slots };
     let response = client.services().relocate(request).await?.into_inner();
-    let service = response
-        .service
-        .ok_or_else(|| Failure::failed("invalid response from the manager: the service is missing"))?;
+    let service = response.service.ok_or_else(Failure::missing_service)?;
     if wait.detach { Ok(()) } else { progress::wait(client, &service, Goal::Running, wait).await }
 }
 
@@ -175,8 +172,7 @@ fn accepts_tasks(node: &v1::Node) -> bool {
 
 /// Returns the replica slots that should run. Scaled-down slots are left out, so that they keep their data.
 async fn slots_in_use(client: &Client, service: &str) -> Result<BTreeSet<u32>> {
-    let request = v1::ListTasksRequest { service_id: service.to_owned(), ..Default::default() };
-    let tasks = client.tasks().list(request).await?.into_inner().tasks;
+    let tasks = client.tasks_of(service).await?;
     let selected = |task: &&v1::Task| task.desired() <= v1::DesiredState::Running;
     Ok(tasks.iter().filter(selected).map(|task| task.slot).collect())
 }

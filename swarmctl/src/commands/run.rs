@@ -23,8 +23,6 @@ use crate::services;
 const LOG_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for the managers to accept the service's removal.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
-/// A shell's exit code for a program killed by a signal is this base plus the signal number.
-const SIGNAL_EXIT_BASE: u8 = 128;
 /// The exit code if the container never ran, as in `docker run`.
 const NEVER_RAN_EXIT_CODE: u8 = 125;
 
@@ -110,7 +108,7 @@ async fn attach_when_running(
                 let event = event.ok_or_else(|| Failure::new(FailureCode::Unreachable, "cannot follow the container's status: the manager closed the connection"))??;
                 let Some(v1::watch_event::Event::Task(task)) = event.event else { continue };
                 task_reason(&task).clone_into(&mut reason);
-                match task.status.as_ref().map_or(v1::TaskState::New, v1::TaskStatus::state) {
+                match task.state() {
                     v1::TaskState::Running => break task.id,
                     state if state > v1::TaskState::Running => return Ok(None),
                     _ => {}
@@ -156,7 +154,7 @@ impl TerminationSignals {
             _ = self.terminate.recv() => SignalKind::terminate(),
             _ = self.hang_up.recv() => SignalKind::hangup(),
         };
-        SIGNAL_EXIT_BASE + u8::try_from(kind.as_raw_value()).unwrap_or(0)
+        exec::SIGNAL_EXIT_BASE + u8::try_from(kind.as_raw_value()).unwrap_or(0)
     }
 }
 
@@ -257,7 +255,7 @@ fn report_exit(status: &v1::TaskStatus) -> Result<ExitCode> {
         eprintln!("{}", status.error);
     }
     match status.exit_code {
-        Some(code) => Ok(u8::try_from(code & 0xff).unwrap_or(1).into()),
+        Some(code) => Ok(exec::exit_code(code)),
         None if status.state() == v1::TaskState::Complete => Ok(ExitCode::SUCCESS),
         None => {
             eprintln!("error: the container did not run\n  why: {}", status.error);

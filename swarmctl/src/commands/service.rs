@@ -9,12 +9,12 @@ use swarm_docker::to_docker::familiar_name;
 use swarm_proto::v1;
 
 use super::task::print_tasks;
-use super::{for_each_name, logs, print_objects, relocate};
+use super::{for_each_name, logs, print_list, print_objects, relocate};
 use crate::cli::{ListArgs, ServiceCommand, WaitArgs};
 use crate::client::Client;
 use crate::failure::{Failure, FailureCode, Result};
 use crate::flags::{self, CreateFlags, Mode, UpdateFlags};
-use crate::output::{ANY_VALUE, Row, filter, print, short_id};
+use crate::output::{ANY_VALUE, Row, filter, short_id};
 use crate::progress::Goal;
 use crate::services::{
     create, edit_spec, edit_spec_with_mode, follow_progress, follow_until, get, is_updating, wake,
@@ -32,8 +32,7 @@ pub async fn run(client: &Client, command: ServiceCommand) -> Result<()> {
             let mut tasks = Vec::new();
             for name in services {
                 let service_id = get(client, &name).await?.id;
-                let request = v1::ListTasksRequest { service_id, ..Default::default() };
-                tasks.extend(client.tasks().list(request).await?.into_inner().tasks);
+                tasks.extend(client.tasks_of(&service_id).await?);
             }
             print_tasks(client, tasks, &list).await
         }
@@ -161,7 +160,7 @@ pub async fn deploy(client: &Client, name: &str, image: &str, wait: &WaitArgs) -
     };
     let service = edit_spec_with_mode(client, name, edit, true).await?;
     let goal = if is_updating(&service) { Goal::Updated } else { Goal::Running };
-    let now = service.spec.as_ref().and_then(|spec| spec.task.as_ref()?.container.as_ref()?.image.as_ref());
+    let now = service.spec.as_ref().and_then(v1::ServiceSpec::image);
     if service.spec.as_ref().is_some_and(|spec| spec.follow_tag)
         && let Some((before, now)) = before.as_ref().zip(now)
         && let [before, now] = [before, now].map(|image| familiar_name(&image.name))
@@ -190,9 +189,7 @@ async fn rollback(
         v1::RollbackServiceRequest { service_id: service.id, version, to_revision: to.unwrap_or(0) };
     let response = client.services().rollback(request).await?.into_inner();
     response.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-    let service = response
-        .service
-        .ok_or_else(|| Failure::failed("invalid response from the manager: the service is missing"))?;
+    let service = response.service.ok_or_else(Failure::missing_service)?;
     println!("{name}");
     if let Some(update) =
         service.update.as_ref().filter(|it| !wait.quiet && it.to_revision == service.revision)
@@ -224,9 +221,7 @@ async fn promote(client: &Client, name: &str, wait: &WaitArgs) -> Result<()> {
     older_managers::require_format_13(client, "canary updates").await?;
     let request = v1::PromoteServiceRequest { service: name.to_owned() };
     let response = client.services().promote(request).await?.into_inner();
-    let service = response
-        .service
-        .ok_or_else(|| Failure::failed("invalid response from the manager: the service is missing"))?;
+    let service = response.service.ok_or_else(Failure::missing_service)?;
     println!("{name}");
     if let Some(update) = service.update.as_ref().filter(|_| !wait.quiet) {
         eprintln!("{}", update.message);
@@ -269,7 +264,7 @@ pub async fn list(
     args: &ListArgs,
     is_shown: impl Fn(&v1::ServiceSpec) -> bool,
 ) -> Result<()> {
-    let services = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
+    let services = client.list_services().await?;
     let shown = services.iter().filter(|service| service.spec.as_ref().is_some_and(&is_shown));
     let rows = shown.map(|service| service_row(service, args.no_trunc)).collect();
     let rows = filter(
@@ -282,11 +277,7 @@ pub async fn list(
             ("mode", "Mode", &["replicated", "global", "replicated-job", "global-job"]),
         ],
     )?;
-    if args.quiet {
-        rows.iter().filter_map(|row| row.field_text("FullID")).for_each(|id| println!("{id}"));
-        return Ok(());
-    }
-    print(&rows, &args.format.format, &["ID", "NAME", "MODE", "REPLICAS", "IMAGE", "PORTS"])
+    print_list(&rows, args, "FullID", &["ID", "NAME", "MODE", "REPLICAS", "IMAGE", "PORTS"])
 }
 
 fn service_row(service: &v1::Service, full: bool) -> Row {
@@ -296,7 +287,7 @@ fn service_row(service: &v1::Service, full: bool) -> Row {
         .column("NAME", "Name", spec.name.clone())
         .column("MODE", "Mode", Mode::from_spec(&spec).name())
         .column("REPLICAS", "Replicas", format_replicas(service, &spec))
-        .column("IMAGE", "Image", familiar_name(&spec_image_name(&spec)))
+        .column("IMAGE", "Image", familiar_name(spec.image().map_or("", |image| &image.name)))
         .column("PORTS", "Ports", published_ports::list(&service.ports))
         .field("FullID", service.id.clone())
         .labels(&spec.labels)
@@ -319,12 +310,4 @@ fn format_replicas(service: &v1::Service, spec: &v1::ServiceSpec) -> String {
         _ => desired,
     };
     format!("{running}/{concurrency} ({completed}/{desired} completed)")
-}
-
-pub fn spec_image_name(spec: &v1::ServiceSpec) -> String {
-    let container = spec.task.as_ref().and_then(|task| task.container.as_ref());
-    container
-        .and_then(|container| container.image.as_ref())
-        .map(|image| image.name.clone())
-        .unwrap_or_default()
 }

@@ -10,13 +10,14 @@ use std::process::ExitCode;
 
 use swarm_proto::v1;
 
-use super::{for_each_name, logs, service};
+use super::{for_each_name, logs, print_list, service};
 use crate::cli::{DownArgs, ListArgs, ProjectArgs, ServiceCommand, StackCommand, UpArgs, UpOptions};
 use crate::client::Client;
+use crate::deploy::apply::{self, ExitedServicePolicy};
 use crate::deploy::progress::FollowUntil;
-use crate::deploy::{apply, resolve_name};
+use crate::deploy::resolve_name;
 use crate::failure::Result;
-use crate::output::{ANY_VALUE, Row, filter, print, relative_time, rfc3339, time_ago};
+use crate::output::{ANY_VALUE, Row, filter, relative_time, rfc3339, time_ago};
 use crate::services::stop_timeout;
 
 pub async fn up(client: &Client, args: UpArgs) -> Result<ExitCode> {
@@ -32,7 +33,9 @@ pub async fn up(client: &Client, args: UpArgs) -> Result<ExitCode> {
     }
     deploy.wait.detach &= !deploy.wait_anyway;
     let until = if monitor { FollowUntil::MonitoringDone } else { FollowUntil::Settled };
-    apply::up(client, &deploy, &services, until).await.map(|_| ExitCode::SUCCESS)
+    apply::deploy(client, &deploy, &services, until, ExitedServicePolicy::Rerun)
+        .await
+        .map(|_| ExitCode::SUCCESS)
 }
 
 pub async fn down(client: &Client, mut args: DownArgs) -> Result<()> {
@@ -40,8 +43,7 @@ pub async fn down(client: &Client, mut args: DownArgs) -> Result<()> {
     // With a project name, the Compose files are not read: they may be on another machine, or deleted.
     let name = resolve_name(client, args.project.project_name.clone(), &args.project).await?;
     if args.stop.seconds().is_some() {
-        let services = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
-        let specs = services.into_iter().filter_map(|service| service.spec);
+        let specs = client.list_service_specs().await?.into_iter();
         let in_stack = specs.filter(|spec| spec.labels.get(swarm_model::Stack::LABEL) == Some(&name));
         stop_timeout::set(client, &in_stack.map(|spec| spec.name).collect::<Vec<_>>(), args.stop).await?;
     }
@@ -53,7 +55,8 @@ pub async fn run(client: &Client, command: StackCommand) -> Result<ExitCode> {
         StackCommand::Deploy { name, mut deploy } => {
             deploy.stack_args.project.project_name = name.or(deploy.stack_args.project.project_name);
             deploy.wait.detach &= !deploy.wait_anyway;
-            apply::deploy(client, &deploy, &[], FollowUntil::MonitoringDone).await?;
+            apply::deploy(client, &deploy, &[], FollowUntil::MonitoringDone, ExitedServicePolicy::Keep)
+                .await?;
         }
         StackCommand::Plan { name, mut stack_args, format } => {
             stack_args.project.project_name = name.or(stack_args.project.project_name);
@@ -119,11 +122,7 @@ pub async fn list(client: &Client, args: &ListArgs) -> Result<()> {
         }
     };
     let rows = filter(stacks.iter().map(row).collect(), &args.filter, &[("name", "Name", ANY_VALUE)])?;
-    if args.quiet {
-        rows.iter().filter_map(|row| row.field_text("Name")).for_each(|name| println!("{name}"));
-        return Ok(());
-    }
-    print(&rows, &args.format.format, &["NAME", "SERVICES", "REVISION", "STATE", "DEPLOYED"])
+    print_list(&rows, args, "Name", &["NAME", "SERVICES", "REVISION", "STATE", "DEPLOYED"])
 }
 
 fn state_name(stack: &v1::Stack) -> String {

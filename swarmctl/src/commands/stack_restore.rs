@@ -14,8 +14,8 @@ use crate::cli::{StackRestoreArgs, WaitArgs};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
 use crate::output::{rfc3339, time_ago};
+use crate::services::control;
 use crate::services::reruns::RunOutcome;
-use crate::services::{self, control};
 use crate::task_stream::{copy, undo};
 use volumes::{Inventory, VolumePair};
 
@@ -31,7 +31,7 @@ struct Step {
 pub async fn run(client: &Client, args: &StackRestoreArgs) -> Result<()> {
     crate::older_managers::require_format(client, 14, "stack restore").await?;
     let (target, source) = (&args.name, args.of.as_ref().unwrap_or(&args.name));
-    let services = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
+    let services = client.list_services().await?;
     let inventory = Inventory {
         specs: services.iter().filter_map(|service| service.spec.clone()).collect(),
         volumes: backup::all_volumes(client).await?,
@@ -261,13 +261,13 @@ async fn find_backups(
 /// Returns those of the services `users` that may run a task.
 pub async fn services_to_stop(client: &Client, users: &BTreeSet<&String>) -> Result<Vec<String>> {
     let mut names = Vec::new();
-    for service in &client.services().list(v1::ListServicesRequest {}).await?.into_inner().services {
+    for service in &client.list_services().await? {
         let Some(spec) = service.spec.as_ref().filter(|spec| !spec.stopped && users.contains(&spec.name))
         else {
             continue;
         };
         // Starting a service that has completed, e.g. a migration, would run it again.
-        let tasks = services::list_for_service(client, service).await?;
+        let tasks = client.tasks_of(&service.id).await?;
         if spec.schedule.is_none() && RunOutcome::from_tasks(service, &tasks) == RunOutcome::Completed {
             continue;
         }

@@ -8,18 +8,17 @@ use swarm_docker::to_docker::{desired_state, familiar_name};
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 
-use super::print_objects;
+use super::{print_list, print_objects};
 use crate::cli::{ListArgs, PsArgs, TaskCommand};
 use crate::client::Client;
 use crate::failure::Result;
-use crate::output::{ANY_VALUE, Row, filter, print, rfc3339, short_id, time_ago};
+use crate::output::{ANY_VALUE, Row, filter, rfc3339, short_id, time_ago};
 use crate::progress::{TASK_STATES, task_state};
-use crate::services::{has_container, has_ended, list_all};
 use crate::task_stream::send_request;
 
 pub async fn run(client: &Client, command: TaskCommand) -> Result<()> {
     match command {
-        TaskCommand::Ls(args) => print_tasks(client, list_all(client).await?, &args).await,
+        TaskCommand::Ls(args) => print_tasks(client, client.list_tasks().await?, &args).await,
         TaskCommand::Inspect { tasks, format } => {
             let mut objects = Vec::new();
             for task in tasks {
@@ -48,7 +47,7 @@ pub async fn inspect(client: &Client, task: String) -> Result<Value> {
 pub async fn ps(client: &Client, mut tasks: Vec<v1::Task>, args: &PsArgs) -> Result<()> {
     let all = args.all || args.list.filter.iter().any(|(key, _)| key == "state" || key == "desired-state");
     let asleep = asleep_services(client, &tasks).await;
-    tasks.retain(|task| all || has_container(task));
+    tasks.retain(|task| all || task.has_container());
     print_tasks(client, tasks, &args.list).await?;
     if !asleep.is_empty() && !args.list.quiet {
         eprintln!("asleep until the next request: {}", asleep.join(", "));
@@ -59,7 +58,7 @@ pub async fn ps(client: &Client, mut tasks: Vec<v1::Task>, args: &PsArgs) -> Res
 /// Returns the names of the tasks' services that are asleep. The note is optional, so a failed query yields none.
 async fn asleep_services(client: &Client, tasks: &[v1::Task]) -> Vec<String> {
     let mut idle: std::collections::BTreeSet<&String> = tasks.iter().map(|task| &task.service_id).collect();
-    for task in tasks.iter().filter(|task| task.desired() <= v1::DesiredState::Running && !has_ended(task)) {
+    for task in tasks.iter().filter(|task| task.is_live()) {
         idle.remove(&task.service_id);
     }
     if idle.is_empty() {
@@ -99,20 +98,17 @@ pub async fn print_tasks(client: &Client, mut tasks: Vec<v1::Task>, args: &ListA
         *node = super::node::get(client, node).await?.id;
     }
     let rows = filter(rows, &filters, &keys)?;
-    if args.quiet {
-        rows.iter().filter_map(|row| row.field_text("FullID")).for_each(|id| println!("{id}"));
-        return Ok(());
-    }
-    print(
+    print_list(
         &rows,
-        &args.format.format,
+        args,
+        "FullID",
         &["ID", "NAME", "IMAGE", "NODE", "DESIRED STATE", "CURRENT STATE", "ERROR", "PORTS"],
     )
 }
 
 fn task_row(task: &v1::Task, is_history: bool, no_trunc: bool) -> Row {
     let status = task.status.clone().unwrap_or_default();
-    let name = format!("{}.{}", task.service_name, task.slot);
+    let name = task.name();
     let state = if status.is_paused { "Paused".to_owned() } else { capitalize(&task_state(status.state())) };
     let shown = if status.restarts.is_some_and(|it| it.is_waiting) { "Restarting" } else { &state };
     let current = format!("{shown} {}", time_ago(status.at));

@@ -41,11 +41,7 @@ const REVISIONS_TIMEOUT: Duration = Duration::from_secs(3);
 const DEFAULT_PRINT_WIDTH: usize = 120;
 
 pub async fn run(client: &Client, cluster: &SelectedCluster, once: bool) -> Result<ExitCode> {
-    let overview = client.retry(|| {
-        let mut overview = client.overview();
-        async move { overview.get(v1::GetOverviewRequest::default()).await }
-    });
-    let overview = overview.await?.into_inner();
+    let overview = client.get_overview().await?;
     let features = TerminalFeatures::from_env(|name| std::env::var(name).ok());
     let can_write = cluster.has_write_access();
     let mut state = TopState::new(cluster.name.clone(), can_write, overview, features, TimeZone::system());

@@ -28,7 +28,7 @@ pub async fn show(target: Result<Target>, format: &Format) -> Result<()> {
 async fn server_version(target: Result<Target>) -> Result<(String, String)> {
     let client = Client::connect(&target?).await?;
     if client.is_remote() {
-        let nodes = client.nodes().list(v1::ListNodesRequest {}).await?.into_inner().nodes;
+        let nodes = client.list_nodes().await?;
         let leader = nodes.into_iter().find(|node| node.leader).and_then(|node| node.engine);
         let leader = leader.unwrap_or_default();
         return Ok((leader.version, leader.hostname));

@@ -16,11 +16,11 @@ use swarm_docker::to_docker;
 use swarm_proto::v1;
 use tonic::Code;
 
-use super::{cp, for_each_name, print_objects};
+use super::{cp, for_each_name, print_list, print_objects};
 use crate::cli::{ListArgs, VolumeCommand};
 use crate::client::Client;
 use crate::failure::Result;
-use crate::output::{ANY_VALUE, Row, filter, format_size, print, rfc3339, time_ago};
+use crate::output::{ANY_VALUE, Row, filter, format_size, rfc3339, time_ago};
 use crate::task_stream::copy;
 
 pub async fn run(client: &Client, command: VolumeCommand) -> Result<()> {
@@ -102,13 +102,9 @@ pub(super) async fn get(client: &Client, name: &str) -> Result<v1::Volume> {
     Ok(client.volumes().get(v1::GetVolumeRequest { name: name.to_owned() }).await?.into_inner())
 }
 
-async fn list_registered(client: &Client) -> Result<Vec<v1::Volume>> {
-    Ok(client.volumes().list(v1::ListVolumesRequest {}).await?.into_inner().volumes)
-}
-
 /// Lists all volumes by name, including those that only their nodes track, e.g. per-replica volumes.
 async fn list_all(client: &Client) -> Result<Vec<v1::Volume>> {
-    let mut volumes = list_registered(client).await?;
+    let mut volumes = client.list_volumes().await?;
     match client.volumes().list_unregistered(v1::ListVolumesRequest {}).await {
         // An older manager or leader does not support this call.
         Err(status)
@@ -191,12 +187,8 @@ async fn list(client: &Client, args: &ListArgs) -> Result<()> {
         ("dangling", "Dangling", &["true", "false"]),
     ];
     let rows = filter(rows, &args.filter, &keys)?;
-    if args.quiet {
-        rows.iter().filter_map(|row| row.field_text("Name")).for_each(|name| println!("{name}"));
-        return Ok(());
-    }
     let headers = ["VOLUME NAME", "SCOPE", "NODE", "SERVICES", "SIZE", "WARM COPIES", "CREATED"];
-    print(&rows, &args.format.format, &headers)
+    print_list(&rows, args, "Name", &headers)
 }
 
 fn volume_row(volume: &v1::Volume) -> Row {

@@ -222,9 +222,7 @@ fn read_if_present(path: &Path) -> Result<Option<String>> {
     match fs::File::open(path).and_then(|file| text_file::read_strict(file, MAX_FILE_BYTES)) {
         Ok(text) => Ok(Some(text)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => {
-            Err(Failure::failed(format!("cannot read {}", path.display())).cause(error.to_string()))
-        }
+        Err(error) => Err(Failure::unreadable(path.display(), error)),
     }
 }
 

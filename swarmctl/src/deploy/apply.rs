@@ -8,7 +8,7 @@ use super::host_directories::fallback;
 use super::images::BuildPurpose;
 use super::prepare::{PreparedDeployment, prepare};
 use super::progress::{self, FollowUntil, Rollout};
-use super::seed_volumes::edits::PendingEdits;
+use super::seed_volumes::edits::copy_edits;
 use super::summary::print_summary;
 use super::{colocated_members, preview, seed_volumes, up_options};
 use crate::cli::DeployArgs;
@@ -16,32 +16,14 @@ use crate::client::Client;
 use crate::failure::{Failure, Result};
 use crate::services::reruns::Reruns;
 
-/// Runs `up`, which also reruns the services that have exited. Returns the deployed spec.
-pub async fn up(
-    client: &Client,
-    args: &DeployArgs,
-    services: &[String],
-    until: FollowUntil,
-) -> Result<v1::StackSpec> {
-    apply(client, args, services, until, ExitedServicePolicy::Rerun).await
-}
-
-pub async fn deploy(
-    client: &Client,
-    args: &DeployArgs,
-    services: &[String],
-    until: FollowUntil,
-) -> Result<()> {
-    apply(client, args, services, until, ExitedServicePolicy::Keep).await.map(drop)
-}
-
 /// How a deployment treats unchanged services that have completed.
-enum ExitedServicePolicy {
+pub enum ExitedServicePolicy {
     Rerun,
     Keep,
 }
 
-async fn apply(
+/// Deploys `services`, or the whole project if the list is empty. Returns the deployed spec.
+pub async fn deploy(
     client: &Client,
     args: &DeployArgs,
     services: &[String],
@@ -113,14 +95,6 @@ async fn apply(
         None => seed_volumes::print_locations(client, &spec.name, &new_upload_volumes).await,
     }
     Ok(spec)
-}
-
-pub async fn copy_edits(client: &Client, edits: Vec<PendingEdits>, quiet: bool) -> Result<()> {
-    for edits in edits {
-        edits.summary().filter(|_| !quiet).into_iter().for_each(|line| eprintln!("{line}"));
-        edits.apply(client).await?;
-    }
-    Ok(())
 }
 
 /// Converts the error of a deployment. The managers abort it if the stack has changed since the dry run.

@@ -19,7 +19,7 @@ pub async fn warn(client: &Client, services: &[v1::ServiceSpec], changes: &[v1::
         return Ok(());
     }
     let volumes = list_volumes(client).await?;
-    let nodes = client.nodes().list(v1::ListNodesRequest {}).await?.into_inner().nodes;
+    let nodes = client.list_nodes().await?;
     for ((_, node), members) in find_groups(services, &volumes) {
         let others = nodes.iter().filter(|it| it.id != node && it.state() == v1::NodeState::Ready);
         let others = others.filter(|it| {
@@ -60,17 +60,9 @@ fn find_groups<'a>(
 ) -> BTreeMap<(&'a str, &'a str), Group<'a>> {
     let (mut groups, mut seen) = (BTreeMap::<_, Group<'a>>::new(), BTreeSet::new());
     for service in services {
-        let Some(container) = service.task.as_ref().and_then(|task| task.container.as_ref()) else {
-            continue;
-        };
-        let image = container.image.as_ref().map_or("", |image| &image.name);
-        let written =
-            container.mounts.iter().filter(|it| !it.read_only).filter_map(|mount| match &mount.kind {
-                Some(v1::mount::Kind::VolumeName(name)) => {
-                    volumes.get(name).filter(|it| !it.owner_id.is_empty())
-                }
-                _ => None,
-            });
+        let image = service.image().map_or("", |image| &image.name);
+        let written = service.volume_mounts().filter(|(mount, _)| !mount.read_only);
+        let written = written.filter_map(|(_, name)| volumes.get(name)).filter(|it| !it.owner_id.is_empty());
         let own: Vec<&v1::Volume> = written.filter(|it| seen.insert((image, &it.name))).collect();
         let mode = service.mode.as_ref().and_then(|it| it.mode.as_ref());
         if let (Some(first), Some(v1::service_mode::Mode::Replicated(_))) = (own.first(), mode) {

@@ -30,11 +30,9 @@ async fn collect_log_lines(
     service: &str,
     started_at: u64,
     lines: &mut VecDeque<String>,
-) -> Result<(), tonic::Status> {
-    let request = v1::GetServiceRequest { service: service.to_owned() };
-    let service_id = client.services().get(request).await?.into_inner().id;
-    let request = v1::ListTasksRequest { service_id, ..Default::default() };
-    let tasks = client.tasks().list(request).await?.into_inner().tasks;
+) -> crate::failure::Result<()> {
+    let service_id = crate::services::get(client, service).await?.id;
+    let tasks = client.tasks_of(&service_id).await?;
     // Prefers tasks of this deployment, because the logs of earlier versions would be misleading.
     let created_at = |task: &v1::Task| task.meta.unwrap_or_default().created_at;
     let state = |task: &v1::Task| task.status.as_ref().map(v1::TaskStatus::state);

@@ -19,7 +19,7 @@ pub async fn check_origin(
     project: &Project,
     volumes: &BTreeMap<String, v1::Volume>,
 ) -> Result<String> {
-    let services = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
+    let services = client.list_services().await?;
     let service_labels = services.iter().filter_map(|service| Some(&service.spec.as_ref()?.labels));
     // Skip volumes backed by host paths: another project would mount its own directory, not get their data.
     let mut labels = service_labels

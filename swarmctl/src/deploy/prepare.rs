@@ -195,8 +195,7 @@ fn add_origin_labels(stack: &mut cluster::Stack, origin: &str) {
 ///
 /// An empty list selects all services except scheduled jobs, which a forced update would run immediately.
 async fn force_recreate(client: &Client, stack: &mut cluster::Stack, services: &[String]) -> Result<()> {
-    let all = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
-    let specs: Vec<_> = all.into_iter().filter_map(|service| service.spec).collect();
+    let specs: Vec<_> = client.list_service_specs().await?;
     let is_selected = |name: &String, member: &cluster::StackService| match services {
         [] => member.spec.schedule.is_none(),
         named => named.contains(member.pre_start_of.as_ref().unwrap_or(name)),

@@ -3,11 +3,11 @@
 use swarm_model::SystemFields;
 use swarm_proto::v1;
 
-use super::apply::copy_edits;
 use super::images::BuildPurpose;
 use super::prepare::{PreparedDeployment, prepare};
 use super::progress::{self, FollowUntil, Rollout};
 use super::seed_volumes;
+use super::seed_volumes::edits::copy_edits;
 use crate::cli::{StackSpecArgs, WaitArgs};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
@@ -81,8 +81,7 @@ pub async fn deploy_prerequisites(
 
 /// Pins the secrets and configs of the spec `own` to the versions that its deployed service uses, if any.
 async fn use_deployed_files(client: &Client, own: &mut v1::ServiceSpec) -> Result<()> {
-    let services = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
-    let deployed = services.into_iter().filter_map(|service| service.spec).find(|spec| spec.name == own.name);
+    let deployed = client.list_service_specs().await?.into_iter().find(|spec| spec.name == own.name);
     let deployed = deployed.and_then(|spec| spec.task?.container).unwrap_or_default().files;
     for file in &mut own.task.get_or_insert_default().container.get_or_insert_default().files {
         if let Some(same) = deployed.iter().find(|it| it.kind == file.kind && it.source == file.source) {

@@ -66,7 +66,7 @@ pub async fn follow(
     let services = services_of(client, &stack).await?;
     check_health(client, &stack, &services).await?;
     let is_unchanged = |service: &&v1::Service| {
-        let name = service.spec.as_ref().map_or("", |spec| &spec.name);
+        let name = service.name();
         requested.iter().any(|it| it.name == name) && rollout.changes.iter().all(|it| it.name != name)
     };
     // The rollout counts exit code 0 as success. For a server it is an outage, so check that its tasks still run.
@@ -130,7 +130,7 @@ async fn services_of(client: &Client, stack: &v1::Stack) -> Result<Vec<v1::Servi
 /// Fails if a task is unhealthy and will not be replaced, or if a service has closed a port. The managers count such a task as running.
 async fn check_health(client: &Client, stack: &v1::Stack, services: &[v1::Service]) -> Result<()> {
     let keeps_unhealthy = |service: &v1::Service| {
-        let container = service.spec.as_ref().and_then(|spec| spec.task.as_ref()?.container.as_ref());
+        let container = service.spec.as_ref().and_then(v1::ServiceSpec::container);
         container.is_some_and(|container| container.keep_unhealthy)
     };
     let has_routes = |service: &v1::Service| service.spec.as_ref().is_some_and(|it| !it.routes.is_empty());
@@ -153,7 +153,7 @@ async fn check_health(client: &Client, stack: &v1::Stack, services: &[v1::Servic
     Ok(())
 }
 
-async fn tasks_of(client: &Client, service: &v1::Service) -> Result<Vec<v1::Task>> {
+pub async fn tasks_of(client: &Client, service: &v1::Service) -> Result<Vec<v1::Task>> {
     let response = client.retry(|| {
         let request = v1::ListTasksRequest { service_id: service.id.clone(), ..Default::default() };
         let mut tasks = client.tasks();
@@ -333,25 +333,22 @@ async fn show_addresses(
     services: &[v1::Service],
     urls: &RouteUrls,
 ) -> Result<()> {
-    let name =
-        |service: &v1::Service| service.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default();
     for service in services {
         for route in crate::routes::from_service(service) {
-            println!("{}  {}", short_name(&stack.name, &name(service)), urls.describe(&route));
+            println!("{}  {}", short_name(&stack.name, service.name()), urls.describe(&route));
         }
     }
     let published: Vec<_> = services.iter().filter(|service| !service.ports.is_empty()).collect();
     if published.is_empty() {
         return Ok(());
     }
-    let nodes = client.nodes().list(v1::ListNodesRequest {}).await?.into_inner().nodes;
+    let nodes = client.list_nodes().await?;
     let ready = nodes.iter().filter(|node| node.state() == v1::NodeState::Ready);
     // Picks the first ready node by hostname, so that the printed address is stable.
     let node = ready.filter_map(|node| node.engine.as_ref()).min_by_key(|engine| &engine.hostname);
     let node = node.map_or("NODE", |engine| &engine.data_address);
     for service in published {
-        let service_label = name(service);
-        let service_label = service_label.strip_prefix(&format!("{}_", stack.name)).unwrap_or(&service_label);
+        let service_label = short_name(&stack.name, service.name());
         for range in PortRange::group(&crate::published_ports::from_wire(&service.ports)) {
             println!("{service_label}  {}", format_address(node, &range));
         }

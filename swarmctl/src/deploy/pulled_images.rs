@@ -15,7 +15,7 @@ use crate::services;
 
 /// Records that `image` now resolves to `digest`. No task is replaced.
 pub async fn record(client: &Client, deployed: &v1::ServiceSpec, image: &str, digest: &str) -> Result<()> {
-    let current = deployed.task.as_ref().and_then(|task| task.container.as_ref()?.image.as_ref());
+    let current = deployed.image();
     let has_moved = current.is_some_and(|current| current.digest != digest) && !image.contains('@');
     let pulled = has_moved.then_some(PulledImage { name: image, digest });
     if deployed.labels.pulled_image() == pulled {
@@ -25,7 +25,7 @@ pub async fn record(client: &Client, deployed: &v1::ServiceSpec, image: &str, di
 }
 
 pub async fn apply(client: &Client, stack: &mut Stack) -> Result<()> {
-    let services = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
+    let services = client.list_services().await?;
     let specs = services.iter().filter_map(|service| service.spec.as_ref());
     let pulled: BTreeMap<_, _> = specs.filter_map(|it| Some((&it.name, it.labels.pulled_image()?))).collect();
     for member in stack.services.values_mut().filter(|member| member.build.is_none()) {

@@ -11,7 +11,7 @@ use swarm_compose::Project;
 use swarm_model::{Stack, SystemFields};
 use swarm_proto::v1;
 
-use super::seed_volumes::edits::PendingEdits;
+use super::seed_volumes::edits::{PendingEdits, copy_edits};
 use super::seed_volumes::{self, Volumes, Workspace};
 use super::{local_files, project};
 use crate::cli::{ProjectArgs, WaitArgs};
@@ -92,10 +92,7 @@ async fn refresh(
         );
     });
     let PendingRefresh { stack, service_plans, uploads, edits } = found?;
-    for edits in edits {
-        edits.summary().filter(|_| !wait.quiet).into_iter().for_each(|line| eprintln!("{line}"));
-        edits.apply(client).await?;
-    }
+    copy_edits(client, edits, wait.quiet).await?;
     for upload in &uploads {
         if !wait.quiet {
             eprintln!("{}", upload.summary());
@@ -143,7 +140,7 @@ async fn plan_refresh(client: &Client, args: &ProjectArgs, names: &[String]) -> 
     };
     let service_plans: Vec<_> = specs.iter().map(|spec| ServicePlan::new(&project, &stack, spec)).collect();
     let uploads = files::changed_files(client, &service_plans).await?;
-    let is_mounted = |name: &str| specs.iter().flat_map(mounted_volumes).any(|mounted| mounted == name);
+    let is_mounted = |name: &str| specs.iter().any(|it| it.volume_mounts().any(|(_, it)| it == name));
     stack.volumes.retain(|name, _| is_mounted(name));
     let edits =
         seed_volumes::find_local_changes(client, &Workspace::new(&project, false), &stack, &volumes, &[])
@@ -151,22 +148,11 @@ async fn plan_refresh(client: &Client, args: &ProjectArgs, names: &[String]) -> 
     Ok(PendingRefresh { stack: project.project_name, service_plans, uploads, edits })
 }
 
-fn container_spec_of(spec: &v1::ServiceSpec) -> Option<&v1::ContainerSpec> {
-    spec.task.as_ref()?.container.as_ref()
-}
-
-fn mounted_volumes(spec: &v1::ServiceSpec) -> impl Iterator<Item = &str> {
-    container_spec_of(spec).into_iter().flat_map(|it| &it.mounts).filter_map(|mount| match &mount.kind {
-        Some(v1::mount::Kind::VolumeName(name)) => Some(name.as_str()),
-        _ => None,
-    })
-}
-
 fn uses_uploads(spec: &v1::ServiceSpec, volumes: &Volumes) -> bool {
     let is_uploaded = |name| volumes.get(name).is_some_and(|it| it.labels.project_path().is_some());
-    container_spec_of(spec)
+    spec.container()
         .is_some_and(|it| !it.files.is_empty() || it.mounts.iter().any(plan::is_uploaded_directory))
-        || mounted_volumes(spec).any(is_uploaded)
+        || spec.volume_mounts().any(|(_, name)| is_uploaded(name))
 }
 
 /// Opens the current Compose project and drops the `specs` of other stacks. `None` if no spec came from it.

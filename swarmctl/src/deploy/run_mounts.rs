@@ -29,7 +29,7 @@ pub async fn resolve_mounts(
 }
 
 async fn this_node(client: &Client) -> Result<Option<v1::Node>> {
-    let nodes = client.nodes().list(v1::ListNodesRequest {}).await?.into_inner().nodes;
+    let nodes = client.list_nodes().await?;
     let directory = std::env::current_dir()?;
     Ok(local_node::find(client, nodes.iter().collect(), &[&directory.to_string_lossy()]).await?.cloned())
 }

@@ -31,6 +31,7 @@ use crate::task_stream::copy;
 pub use advice::print_locations;
 pub use checks::{check_external, check_hidden_data, check_still_uploadable};
 pub use detect::find_local_changes;
+pub use snapshot::is_placeholder;
 use snapshot::{Snapshot, UploadedHashes};
 use stamp::{PathScan, UploadStamp};
 pub use upload::{fill_volumes, import_request};
@@ -83,7 +84,7 @@ pub fn uploaded_volumes<'a>(
 
 /// Returns the cluster's volumes by name, excluding removed volumes.
 pub async fn list_volumes(client: &Client) -> Result<Volumes> {
-    let volumes = client.volumes().list(v1::ListVolumesRequest {}).await?.into_inner().volumes;
+    let volumes = client.list_volumes().await?;
     let volumes = volumes.into_iter().filter(|volume| !volume.removed);
     Ok(volumes.map(|volume| (volume.name.clone(), volume)).collect())
 }
@@ -93,7 +94,7 @@ pub async fn await_deletions(client: &Client, stack: &cluster::Stack, existing: 
     let is_new = |name: &String| stack.volumes.contains_key(name) && !existing.contains_key(name);
     let deadline = Instant::now() + DELETION_TIMEOUT;
     while stack.volumes.keys().any(is_new) && Instant::now() < deadline {
-        let volumes = client.volumes().list(v1::ListVolumesRequest {}).await?.into_inner().volumes;
+        let volumes = client.list_volumes().await?;
         if !volumes.iter().any(|volume| volume.removed && is_new(&volume.name)) {
             break;
         }

@@ -11,7 +11,7 @@ use super::pulled_images;
 use crate::cli::{Pull, StackSpecArgs, UpOptions};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
-use crate::services::{self, stop_timeout};
+use crate::services::stop_timeout;
 
 pub async fn apply(
     client: &Client,
@@ -34,7 +34,7 @@ pub async fn apply(
     if !options.no_deps && !options.is_foreground {
         return Ok(());
     }
-    let tasks = services::list_all(client).await?;
+    let tasks = client.list_tasks().await?;
     if options.no_deps {
         skip_unmet_dependencies(stack, &tasks);
     }
@@ -84,8 +84,7 @@ fn disable_retries(project: &Project, stack: &mut Stack, tasks: &[v1::Task]) {
     for (name, node) in project.entries("services") {
         let Some(spec) = stack.services.get_mut(name).map(|member| &mut member.spec) else { continue };
         spec.update.failure_action = FailureAction::Continue;
-        let is_running =
-            tasks.iter().any(|task| task.service_name == spec.name && !services::has_ended(task));
+        let is_running = tasks.iter().any(|task| task.service_name == spec.name && !task.has_ended());
         let policy = node.get("restart").or_else(|| node.get("deploy")?.get("restart_policy"));
         if policy.is_none() && spec.schedule.is_none() && !is_running {
             spec.task.restart.condition = RestartCondition::None;

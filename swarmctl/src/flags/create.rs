@@ -20,7 +20,7 @@ pub struct CreateFlags {
     #[arg(long)]
     force: bool,
     /// Read environment variables from a file
-    #[arg(long, value_parser = EnvFileParser, value_name = "FILE")]
+    #[arg(long, value_parser = parse::env_file, value_name = "FILE")]
     env_file: Vec<Vec<String>>,
     #[command(flatten)]
     pub options: TableFlags<false>,
@@ -73,23 +73,6 @@ impl CreateFlags {
         self.task.apply(&mut spec);
         self.options.apply(&mut spec);
         spec
-    }
-}
-
-#[derive(Debug, Clone)]
-struct EnvFileParser;
-
-impl clap::builder::TypedValueParser for EnvFileParser {
-    type Value = Vec<String>;
-
-    fn parse_ref(
-        &self,
-        command: &clap::Command,
-        arg: Option<&clap::Arg>,
-        value: &std::ffi::OsStr,
-    ) -> Result<Self::Value, clap::Error> {
-        let parser: fn(&str) -> Result<Self::Value, String> = parse::env_file;
-        clap::builder::TypedValueParser::parse_ref(&parser, command, arg, value)
     }
 }
 

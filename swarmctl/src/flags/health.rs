@@ -16,7 +16,7 @@ const TUNING_FLAGS: [&str; 5] =
 #[derive(Debug, Default, Args)]
 pub struct HealthFlags {
     /// Health check command: a shell line or ["program","argument"]; '' uses the image's check
-    #[arg(long, value_parser = CommandParser, value_name = "COMMAND", group = "health_test")]
+    #[arg(long, value_parser = parse::command, value_name = "COMMAND", group = "health_test")]
     health_cmd: Option<CommandValue>,
     /// HTTP health check, e.g. /healthz or 8080/healthz; status 2xx or 3xx is healthy; needs no program in the image
     #[arg(long, value_parser = parse::http_check, value_name = "[PORT]/PATH", group = "health_test")]
@@ -43,13 +43,13 @@ pub struct HealthFlags {
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
     health_start_interval: Option<Duration>,
     /// Command to run in the container after it starts; the task counts as running once it succeeds; '' for none
-    #[arg(long, value_parser = CommandParser, value_name = "COMMAND")]
+    #[arg(long, value_parser = parse::command, value_name = "COMMAND")]
     post_start: Option<CommandValue>,
     /// Time limit of --post-start [default: 30s]
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
     post_start_timeout: Option<Duration>,
     /// Command to run in the container before the stop signal; '' for none
-    #[arg(long, value_parser = CommandParser, value_name = "COMMAND")]
+    #[arg(long, value_parser = parse::command, value_name = "COMMAND")]
     pre_stop: Option<CommandValue>,
     /// Time limit of --pre-stop [default: 30s]
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
@@ -113,23 +113,6 @@ fn apply_hook(hook: &mut Option<v1::Hook>, line: Option<&CommandValue>, timeout:
     }
     if let Some(timeout) = timeout {
         hook.get_or_insert_default().timeout_micros = to_micros(timeout);
-    }
-}
-
-#[derive(Debug, Clone)]
-struct CommandParser;
-
-impl clap::builder::TypedValueParser for CommandParser {
-    type Value = CommandValue;
-
-    fn parse_ref(
-        &self,
-        command: &clap::Command,
-        arg: Option<&clap::Arg>,
-        value: &std::ffi::OsStr,
-    ) -> Result<Self::Value, clap::Error> {
-        let parser: fn(&str) -> Result<Self::Value, String> = parse::command;
-        clap::builder::TypedValueParser::parse_ref(&parser, command, arg, value)
     }
 }
 

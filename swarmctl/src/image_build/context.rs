@@ -75,8 +75,7 @@ impl BuildContext {
             read_dockerfile(io::stdin().lock(), Path::new("standard input"))?
         } else {
             let opened = std::fs::File::open(dockerfile_path).map_err(|error| {
-                let failure = Failure::failed(format!("cannot read {}", dockerfile_path.display()))
-                    .cause(error.to_string());
+                let failure = Failure::unreadable(dockerfile_path.display(), error);
                 failure.hint("use -f FILE to specify another Dockerfile")
             })?;
             read_dockerfile(opened, dockerfile_path)?
@@ -136,28 +135,26 @@ fn read_dockerignore(directory: &Path) -> Result<Ignore> {
 fn read_ignore_file(path: &Path) -> Result<Option<Ignore>> {
     let file = match std::fs::File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        file => file.map_err(|error| read_failure(path, &error))?,
+        file => file.map_err(|error| Failure::unreadable(path.display(), error))?,
     };
-    let text = text_file::read(file, MAX_TEXT_BYTES).map_err(|error| read_failure(path, &error))?;
+    let text =
+        text_file::read(file, MAX_TEXT_BYTES).map_err(|error| Failure::unreadable(path.display(), error))?;
     text_file::check_lines(&text, |line| line.trim_start().starts_with('#'))
-        .map_err(|error| read_failure(path, &error))?;
+        .map_err(|error| Failure::unreadable(path.display(), error))?;
     let rules = Ignore::parse(&text);
     rules.map(Some).map_err(|error| Failure::failed(format!("{}: {error}", path.display())))
 }
 
 fn read_dockerfile(source: impl Read, path: &Path) -> Result<String> {
-    let text = text_file::read(source, MAX_TEXT_BYTES).map_err(|error| read_failure(path, &error))?;
+    let text = text_file::read(source, MAX_TEXT_BYTES)
+        .map_err(|error| Failure::unreadable(path.display(), error))?;
     if let Some(first_line) = swarm_build::find_line_with(&text, text_file::INVALID_UTF8_MARKER) {
         let mut lines = text.lines().zip(1..).skip_while(|(_, number)| *number < first_line);
         let invalid = lines.find(|(line, _)| line.contains(text_file::INVALID_UTF8_MARKER));
         let line = invalid.map_or(first_line, |(_, number)| number);
-        return Err(read_failure(path, &text_file::invalid_utf8(line as usize)));
+        return Err(Failure::unreadable(path.display(), text_file::invalid_utf8(line as usize)));
     }
     Ok(text.replace(text_file::INVALID_UTF8_MARKER, "\u{fffd}"))
-}
-
-fn read_failure(path: &Path, error: &io::Error) -> Failure {
-    Failure::failed(format!("cannot read {}", path.display())).cause(error.to_string())
 }
 
 #[cfg(test)]

@@ -154,12 +154,7 @@ fn parse_long_form(text: &str) -> Result<v1::PortSpec, String> {
     let mut port = v1::PortSpec {
         protocol: v1::port_spec::Protocol::Tcp as i32,
         mode: v1::port_spec::Mode::Ingress as i32,
-        target: 0,
-        published: 0,
-        traffic: v1::port_spec::Traffic::Cluster as i32,
-        proxy_protocol: false,
-        host_ips: Vec::new(),
-        published_range: None,
+        ..Default::default()
     };
     for field in text.split(',') {
         let (key, value) = key_value(field)?;

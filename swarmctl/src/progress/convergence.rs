@@ -9,7 +9,7 @@ use swarm_proto::v1;
 use v1::update_status::State;
 
 use super::readiness;
-use super::task_status::{has_completed, has_exited, has_restarted, reason, restarts, should_run, state};
+use super::task_status::{has_completed, has_restarted, reason, restarts, should_run};
 use crate::flags::Mode;
 
 /// How long new tasks are monitored if the service sets no monitor period. Updates use the same default.
@@ -74,10 +74,10 @@ impl ServiceProgress {
                 self.service = service;
             }
             Some(Event::Task(task)) if task.service_id == self.service.id => {
-                let state = |task: &v1::Task| {
+                let status = |task: &v1::Task| {
                     task.status.as_ref().map(|status| (status.state, status.message.clone(), status.restarts))
                 };
-                if self.tasks.get(&task.id).is_none_or(|old| state(old) != state(&task)) {
+                if self.tasks.get(&task.id).is_none_or(|old| status(old) != status(&task)) {
                     self.changed_at = now;
                 }
                 self.tasks.insert(task.id.clone(), task);
@@ -115,9 +115,8 @@ impl ServiceProgress {
         let mut slots: BTreeMap<u32, &v1::Task> = BTreeMap::new();
         // Tasks from a job's earlier runs do not count.
         for task in self.tasks.values().filter(|it| !self.is_job() || it.revision == self.service.revision) {
-            let rank = |task: &v1::Task| {
-                (should_run(task) && !has_exited(task), task.meta.map(|meta| meta.created_at), task.revision)
-            };
+            let rank =
+                |task: &v1::Task| (task.is_live(), task.meta.map(|meta| meta.created_at), task.revision);
             let slot = slots.entry(task.slot).or_insert(task);
             if rank(slot) < rank(task) {
                 *slot = task;
@@ -142,7 +141,7 @@ impl ServiceProgress {
         let current = revision.is_none_or(|revision| revision == task.revision);
         let is_waiting = restarts(task).is_some_and(|restarts| restarts.is_waiting);
         let is_ready =
-            state(task) == v1::TaskState::Running && readiness::describe_missing_port(task).is_none();
+            task.state() == v1::TaskState::Running && readiness::describe_missing_port(task).is_none();
         let runs = is_ready && !is_waiting && !self.is_job();
         current && (runs || (has_completed(task) && !self.restarts_always()))
     }
@@ -210,7 +209,7 @@ impl ServiceProgress {
     pub fn is_monitoring(&self, now: Instant) -> bool {
         let since = self.service.meta.map_or(0, |meta| meta.updated_at);
         let new = |task: &v1::Task| {
-            state(task) == v1::TaskState::Running && task.meta.is_some_and(|meta| meta.created_at >= since)
+            task.state() == v1::TaskState::Running && task.meta.is_some_and(|meta| meta.created_at >= since)
         };
         let policy = self.service.spec.as_ref().and_then(|spec| spec.update.as_ref());
         let monitor = policy
@@ -227,7 +226,7 @@ impl ServiceProgress {
     }
 
     fn stopping_tasks(&self) -> impl Iterator<Item = &v1::Task> {
-        self.tasks.values().filter(|task| !should_run(task) && !has_exited(task))
+        self.tasks.values().filter(|task| !should_run(task) && !task.has_ended())
     }
 
     /// Returns the nodes of the stopping tasks, because one of these nodes may be the cause of a delay.
@@ -246,7 +245,7 @@ impl ServiceProgress {
                 if self
                     .tasks
                     .values()
-                    .all(|task| has_exited(task) && (self.is_job() || !should_run(task))) =>
+                    .all(|task| task.has_ended() && (self.is_job() || !should_run(task))) =>
             {
                 GoalStatus::Reached
             }
@@ -291,7 +290,7 @@ impl ServiceProgress {
     /// Whether some slots run, and all others wait for a node.
     pub fn has_only_unplaced_left(&self) -> bool {
         let is_unplaced =
-            |task: &&v1::Task| state(task) == v1::TaskState::Pending && !reason(task).is_empty();
+            |task: &&v1::Task| task.state() == v1::TaskState::Pending && !reason(task).is_empty();
         let (done, unplaced) =
             (self.done_count(), self.slots().into_iter().flatten().filter(is_unplaced).count());
         !self.is_job() && done > 0 && unplaced > 0 && done + unplaced == self.replicas() as usize

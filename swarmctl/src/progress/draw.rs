@@ -235,7 +235,7 @@ fn slot_line(number: usize, slots: usize, slot: Option<&v1::Task>) -> String {
         if task.node_hostname.is_empty() { String::new() } else { format!(" on {}", task.node_hostname) };
     let reason = task_status::reason(task);
     let reason = if reason.is_empty() { String::new() } else { format!(": {reason}") };
-    format!("{number}/{slots}: {:<10}{on}{reason}", task_status::state_name(task_status::state(task)))
+    format!("{number}/{slots}: {:<10}{on}{reason}", task_status::state_name(task.state()))
 }
 
 fn overdue_stall_reason(progress: &ServiceProgress) -> Option<String> {

@@ -24,7 +24,7 @@ pub async fn check_running(client: &Client, services: &[v1::Service], wait: &Wai
     }
     let deadline = Instant::now() + wait.timeout;
     loop {
-        let overview = fetch_overview(client).await?;
+        let overview = client.get_overview().await?;
         let mut down = overview.services.iter().filter(|it| has_outage(it) && ids.contains(&&it.id));
         for service in down.clone() {
             let is_final =
@@ -71,17 +71,12 @@ pub async fn warn_of_port_conflicts(client: &Client, services: &[v1::Service]) -
     let has_address = |it: &&v1::Service| it.ports.iter().any(|port| !port.host_ips.is_empty());
     let services: Vec<_> = services.iter().filter(has_address).collect();
     if !services.is_empty() {
-        let overview = fetch_overview(client).await?;
+        let overview = client.get_overview().await?;
         let warnings =
             services.iter().flat_map(|it| problems_of(&overview, &it.id)).filter(|it| it.is_warning);
         warnings.for_each(|warning| eprintln!("warning: {}", warning.cause));
     }
     Ok(())
-}
-
-async fn fetch_overview(client: &Client) -> Result<v1::ClusterOverview> {
-    let response = client.retry(|| async { client.overview().get(v1::GetOverviewRequest::default()).await });
-    Ok(response.await?.into_inner())
 }
 
 fn problems_of<'a>(overview: &'a v1::ClusterOverview, id: &'a str) -> impl Iterator<Item = &'a v1::Problem> {

@@ -22,8 +22,7 @@ pub fn describe_missing_port(task: &v1::Task) -> Option<String> {
 /// Describes a service whose running tasks have all stopped listening on a required port.
 pub fn describe_closed_port(tasks: &[v1::Task]) -> Option<String> {
     let runs = |task: &&v1::Task| {
-        task.desired() == v1::DesiredState::Running
-            && super::task_status::state(task) == v1::TaskState::Running
+        task.desired() == v1::DesiredState::Running && task.state() == v1::TaskState::Running
     };
     let reasons: Option<Vec<String>> = tasks.iter().filter(runs).map(describe_missing_port).collect();
     reasons?.into_iter().next()

@@ -2,10 +2,6 @@
 
 use swarm_proto::v1;
 
-pub fn state(task: &v1::Task) -> v1::TaskState {
-    task.status.as_ref().map_or(v1::TaskState::New, v1::TaskStatus::state)
-}
-
 /// The state names that [`state_name`] returns.
 pub const TASK_STATES: [&str; 12] = [
     "pending",
@@ -36,7 +32,7 @@ pub fn reason(task: &v1::Task) -> &str {
 /// Describes a task that should run but fails its health check.
 pub fn unhealthy_reason(task: &v1::Task) -> Option<String> {
     let health = task.status.as_ref().map(v1::TaskStatus::health);
-    (should_run(task) && !has_exited(task) && health == Some(v1::HealthState::Unhealthy)).then(|| {
+    (task.is_live() && health == Some(v1::HealthState::Unhealthy)).then(|| {
         format!("{}.{} is unhealthy and keeps running: {}", task.service_name, task.slot, reason(task))
     })
 }
@@ -54,14 +50,10 @@ pub fn should_run(task: &v1::Task) -> bool {
     task.desired <= v1::DesiredState::Running as i32
 }
 
-pub fn has_exited(task: &v1::Task) -> bool {
-    state(task) as i32 >= v1::TaskState::Complete as i32
-}
-
 pub fn has_completed(task: &v1::Task) -> bool {
-    state(task) == v1::TaskState::Complete
+    task.state() == v1::TaskState::Complete
 }
 
 pub fn has_failed(task: &v1::Task) -> bool {
-    matches!(state(task), v1::TaskState::Failed | v1::TaskState::Rejected)
+    matches!(task.state(), v1::TaskState::Failed | v1::TaskState::Rejected)
 }

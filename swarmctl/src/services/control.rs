@@ -98,8 +98,8 @@ async fn start_service(client: &Client, spec: &v1::ServiceSpec) -> Result<Option
     if service.asleep {
         return super::wake(client, &service.id).await.map(Some);
     }
-    let tasks = super::list_for_service(client, &service).await?;
-    if Mode::from_spec(spec).is_job() || tasks.is_empty() || !tasks.iter().all(super::has_ended) {
+    let tasks = client.tasks_of(&service.id).await?;
+    if Mode::from_spec(spec).is_job() || tasks.is_empty() || !tasks.iter().all(v1::Task::has_ended) {
         return Ok(None);
     }
     // Docker also starts a container that exited by itself.
@@ -115,11 +115,9 @@ pub async fn kill(client: &Client, names: &[String], signal: &str, wait: &WaitAr
     let mut tasks = Vec::new();
     for spec in &specs {
         let service = super::get(client, &spec.name).await?;
-        tasks.extend(
-            super::list_for_service(client, &service).await?.into_iter().filter(super::has_container),
-        );
+        tasks.extend(client.tasks_of(&service.id).await?.into_iter().filter(v1::Task::has_container));
     }
-    tasks.retain(|task| !task.status.as_ref().and_then(|it| it.restarts).is_some_and(|it| it.is_waiting));
+    tasks.retain(|task| !task.container_restarts().is_waiting);
     if is_kill_signal(signal) {
         return kill_and_stop(client, &specs, &tasks, wait).await;
     }
@@ -185,7 +183,7 @@ async fn send_signal(client: &Client, tasks: &[v1::Task], signal: &str) -> Vec<F
     let send_one = async |task: &v1::Task| {
         let action = What::Signal(v1::SignalTask { signal: signal.to_owned() });
         let sent = task_stream::send_request(client, task.id.clone(), action).await;
-        sent.err().map(|failure| failure.with_subject(&format!("{}.{}", task.service_name, task.slot)))
+        sent.err().map(|failure| failure.with_subject(&task.name()))
     };
     let results: Vec<_> = stream::iter(tasks).map(send_one).buffered(MAX_PARALLEL_SIGNALS).collect().await;
     results.into_iter().flatten().collect()
@@ -235,7 +233,7 @@ async fn select_services(
     for name in names {
         named.push(super::get(client, name).await?.id);
     }
-    let all = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
+    let all = client.list_services().await?;
     let (selected, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|it| named.contains(&it.id));
     let specs =
         |services: Vec<v1::Service>| services.into_iter().filter_map(|it| it.spec).collect::<Vec<_>>();

@@ -34,12 +34,12 @@ impl RunOutcome {
             update == Some(State::Updating) && tasks.iter().all(|it| it.revision != service.revision);
         let last = tasks.iter().max_by_key(|task| task.meta.map(|meta| meta.created_at));
         let Some(last) = last.filter(|_| !awaits_task) else { return Self::Unfinished };
-        let in_place = last.status.as_ref().and_then(|it| it.restarts).map_or(0, |it| it.short_runs);
+        let in_place = last.container_restarts().short_runs;
         let keeps_failing = update == Some(State::Paused) || last.restarts.max(in_place) >= MAX_FAILED_RUNS;
-        if !tasks.iter().all(super::has_ended) {
+        if !tasks.iter().all(v1::Task::has_ended) {
             return if keeps_failing { Self::Failed } else { Self::Unfinished };
         }
-        let is_complete = last.status.as_ref().is_some_and(|it| it.state() == v1::TaskState::Complete);
+        let is_complete = last.state() == v1::TaskState::Complete;
         let has_given_up =
             keeps_failing || policy.max_attempts > 0 && u64::from(last.restarts) >= policy.max_attempts;
         match policy.condition() {
@@ -78,7 +78,7 @@ impl Reruns {
         }
         // A service update during a deployment would turn off the deployment's rollback.
         let in_request = !changes.is_empty() || current.state() == v1::stack::State::Deploying;
-        let stored = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
+        let stored = client.list_services().await?;
         // A rerun would wake the services that it uses, although nothing has changed. Only a server is worth that.
         let is_in_stack = |spec: &v1::ServiceSpec| current.services.contains(&spec.name);
         let only_servers =
@@ -93,7 +93,7 @@ impl Reruns {
             if service.desired_tasks == 0
                 || service.asleep
                 || only_servers && old.routes.is_empty() && old.ports.is_empty()
-                || RunOutcome::from_tasks(service, &super::list_for_service(client, service).await?)
+                || RunOutcome::from_tasks(service, &client.tasks_of(&service.id).await?)
                     != RunOutcome::Completed
             {
                 continue;
@@ -187,18 +187,17 @@ pub async fn await_completion(client: &Client, name: &str, wait: &WaitArgs) -> R
         if service.spec.as_ref().is_some_and(is_idle) || service.desired_tasks == 0 {
             return Ok(());
         }
-        let failure =
-            match RunOutcome::from_tasks(&service, &super::list_for_service(client, &service).await?) {
-                RunOutcome::Completed => return Ok(()),
-                RunOutcome::Failed => Failure::failed(format!("{name} did not complete successfully")),
-                RunOutcome::Unfinished if Instant::now() >= deadline => {
-                    Failure::new(FailureCode::Timeout, format!("timed out waiting for {name} to complete"))
-                }
-                RunOutcome::Unfinished => {
-                    tokio::time::sleep(POLL_INTERVAL).await;
-                    continue;
-                }
-            };
+        let failure = match RunOutcome::from_tasks(&service, &client.tasks_of(&service.id).await?) {
+            RunOutcome::Completed => return Ok(()),
+            RunOutcome::Failed => Failure::failed(format!("{name} did not complete successfully")),
+            RunOutcome::Unfinished if Instant::now() >= deadline => {
+                Failure::new(FailureCode::Timeout, format!("timed out waiting for {name} to complete"))
+            }
+            RunOutcome::Unfinished => {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                continue;
+            }
+        };
         return Err(failure.hint(format!("swarmctl service logs {name}")));
     }
 }
@@ -214,10 +213,7 @@ pub fn sort_by_dependencies(mut remaining: Vec<v1::ServiceSpec>) -> Vec<v1::Serv
 }
 
 pub fn is_sidecar_of(spec: &v1::ServiceSpec, primary: &v1::ServiceSpec) -> bool {
-    spec.task
-        .as_ref()
-        .and_then(|task| task.container.as_ref())
-        .is_some_and(|it| it.network_of == primary.name)
+    spec.container().is_some_and(|it| it.network_of == primary.name)
 }
 
 pub fn depends_on(spec: &v1::ServiceSpec, other: &v1::ServiceSpec) -> bool {

@@ -32,8 +32,7 @@ pub async fn restart(client: &Client, names: &[String], wait: &WaitArgs) -> Resu
             restart_in_place(client, &service, task, wait).await?;
         }
         if tasks.is_empty() {
-            super::edit_spec(client, name, |spec| spec.task.get_or_insert_default().force_update += 1)
-                .await?;
+            super::reruns::run_again(client, name).await?;
         }
         println!("{name}");
         if tasks.is_empty() {
@@ -54,9 +53,9 @@ async fn restartable_tasks(client: &Client, service: &v1::Service) -> Result<Vec
     if !service.spec.as_ref().is_some_and(in_place) {
         return Ok(Vec::new());
     }
-    let mut tasks = super::list_for_service(client, service).await?;
+    let mut tasks = client.tasks_of(&service.id).await?;
     tasks.retain(|task| task.desired() == v1::DesiredState::Running);
-    Ok(if tasks.iter().all(super::has_container) { tasks } else { Vec::new() })
+    Ok(if tasks.iter().all(v1::Task::has_container) { tasks } else { Vec::new() })
 }
 
 async fn restart_in_place(
@@ -69,9 +68,8 @@ async fn restart_in_place(
     if wait.detach {
         return Ok(());
     }
-    let restarts =
-        |task: &v1::Task| task.status.as_ref().and_then(|status| status.restarts).unwrap_or_default();
-    let is_old = |task: &v1::Task| task.id == before.id && restarts(task) == restarts(before);
+    let is_old =
+        |task: &v1::Task| task.id == before.id && task.container_restarts() == before.container_restarts();
     wait_for_exit(client, service, is_old, wait).await?;
     progress::wait_settled(client, vec![service.clone()], wait).await
 }
@@ -88,12 +86,12 @@ async fn wait_for_exit(
     }
     let deadline = Instant::now() + wait.timeout;
     loop {
-        let tasks = super::list_for_service(client, service).await?;
-        let Some(old) = tasks.iter().find(|task| super::has_container(task) && is_old(task)) else {
+        let tasks = client.tasks_of(&service.id).await?;
+        let Some(old) = tasks.iter().find(|task| task.has_container() && is_old(task)) else {
             return Ok(());
         };
         if Instant::now() >= deadline {
-            let name = format!("{}.{}", old.service_name, old.slot);
+            let name = old.name();
             let failure = Failure::new(FailureCode::Timeout, format!("timed out waiting for {name} to stop"));
             return Err(failure.hint(format!("swarmctl explain {name}")));
         }

@@ -30,7 +30,7 @@ pub async fn set(client: &Client, names: &[String], timeout: StopTimeout) -> Res
         ids.push(super::get(client, name).await?.id);
     }
     let running: Vec<v1::Task> =
-        super::list_all(client).await?.into_iter().filter(super::has_container).collect();
+        client.list_tasks().await?.into_iter().filter(v1::Task::has_container).collect();
     let is_named = |task: &v1::Task| ids.contains(&task.service_id);
     let is_sidecar = |task: &v1::Task| {
         !task.network_of.is_empty() && running.iter().any(|it| it.id == task.network_of && is_named(it))

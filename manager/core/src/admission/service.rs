@@ -56,10 +56,7 @@ impl Command for CreateService {
         if let Some(holder) = admission.store.service_by_name(&spec.name) {
             return Err(name_taken_error(&spec.name, &format!("service {}", holder.id)));
         }
-        if admission.store.service_count() >= MAX_SERVICES {
-            let limit = MAX_SERVICES as u64;
-            return Err(ApiError::TooLarge { subject: "the number of services", size: limit + 1, limit });
-        }
+        check_service_count(admission.store.service_count())?;
         autoscale::clamp_replicas(&mut spec, None)?;
         check_schedule(&spec, admission.now)?;
         admission.pin_file_versions(&mut spec)?;
@@ -539,4 +536,12 @@ pub(super) fn check_version(service: &Service, version: u64) -> Result<(), ApiEr
         let current = service.version;
         Err(ApiError::VersionMismatch { kind: ResourceKind::Service, base_version: version, current })
     }
+}
+
+fn check_service_count(existing: usize) -> Result<(), ApiError> {
+    if existing >= MAX_SERVICES {
+        let limit = MAX_SERVICES as u64;
+        return Err(ApiError::TooLarge { subject: "the number of services", size: limit + 1, limit });
+    }
+    Ok(())
 }

@@ -89,16 +89,8 @@ fn previous_good_revision(target: &TargetSpec<'_>) -> u64 {
 /// Returns the revision to which the next update would roll back: the last revision that an update completed or a
 /// rollback restored. An update that was superseded halfway proves nothing.
 pub(crate) fn last_good_revision(service: &Service) -> u64 {
-    match &service.update {
-        None => service.revision,
-        Some(update) => match update.state {
-            UpdateState::Updating | UpdateState::Paused => update.from_revision,
-            UpdateState::Completed
-            | UpdateState::RollbackStarted
-            | UpdateState::RollbackPaused
-            | UpdateState::RollbackCompleted => update.to_revision,
-        },
-    }
+    let target = service.update.as_ref().map_or(service.revision, |update| update.to_revision);
+    service.rollback_revision().unwrap_or(target)
 }
 
 enum UpdateTransition {

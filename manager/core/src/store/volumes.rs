@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use swarm_model::{
-    Mount, MountKind, NodeId, Service, ServiceSpec, Task, TemplateContext, UpdateState, Volume, VolumeScope,
+    Mount, MountKind, NodeId, Service, ServiceSpec, Task, TemplateContext, Volume, VolumeScope,
 };
 
 use super::Store;
@@ -218,7 +218,7 @@ impl Store {
     /// Finds a service that uses one of `volumes` and may automatically roll back to a spec that mounts other volumes.
     pub fn service_blocking_move(&self, volumes: &BTreeSet<String>) -> Option<&Arc<Service>> {
         let may_roll_back = |service: &&Arc<Service>| {
-            let spec = rollback_revision(service).and_then(|revision| service.revisions.get(&revision));
+            let spec = service.rollback_revision().and_then(|revision| service.revisions.get(&revision));
             spec.is_some_and(|spec| self.single_volume_names(spec).iter().any(|name| !volumes.contains(name)))
         };
         volumes.iter().flat_map(|name| self.services_using_volume(name)).find(may_roll_back)
@@ -243,7 +243,7 @@ impl Store {
                 |revision| service.revisions.get(&revision).is_some_and(|it| may_mount(it, volume));
             let mut unfinished = self.tasks_of_service(service.id).filter(|task| task.outcome.is_none());
             may_mount(&service.spec, volume)
-                || rollback_revision(service).is_some_and(revision)
+                || service.rollback_revision().is_some_and(revision)
                 || unfinished.any(|task| revision(task.revision))
         });
         let mut names: Vec<&str> = users.map(|service| service.spec.name.as_str()).collect();
@@ -314,16 +314,4 @@ fn may_mount(spec: &ServiceSpec, volume: &str) -> bool {
             .is_some_and(|it| derived.trim() != ".Task.Slot" || it.bytes().all(|byte| byte.is_ascii_digit()))
     };
     spec_mounts_volume(spec, volume) || spec.task.container.templated_volumes().any(could_be)
-}
-
-/// Returns the revision that the current update may automatically roll back to.
-fn rollback_revision(service: &Service) -> Option<u64> {
-    let update = service.update.as_ref()?;
-    match update.state {
-        UpdateState::Updating | UpdateState::Paused => Some(update.from_revision),
-        UpdateState::Completed
-        | UpdateState::RollbackStarted
-        | UpdateState::RollbackPaused
-        | UpdateState::RollbackCompleted => None,
-    }
 }

@@ -7,7 +7,6 @@ use crate::client::Client;
 use crate::commands::exec;
 use crate::deploy::resolve_name;
 use crate::failure::{Failure, Result};
-use crate::services;
 
 pub struct DeployedServices {
     /// The prefix of the services' full names: the project name followed by `_`.
@@ -20,7 +19,7 @@ impl DeployedServices {
     pub async fn find(client: &Client, project: &ProjectArgs, names: &[String]) -> Result<Self> {
         let stack = resolve_name(client, project.project_name.clone(), project).await?;
         let prefix = format!("{stack}_");
-        let mut services = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
+        let mut services = client.list_services().await?;
         services.retain(|service| {
             service
                 .spec
@@ -42,7 +41,7 @@ impl DeployedServices {
     pub async fn tasks(&self, client: &Client) -> Result<Vec<v1::Task>> {
         let mut tasks = Vec::new();
         for service in &self.services {
-            tasks.extend(services::list_for_service(client, service).await?);
+            tasks.extend(client.tasks_of(&service.id).await?);
         }
         Ok(tasks)
     }
@@ -68,7 +67,7 @@ pub async fn running_tasks(
     let deployed = DeployedServices::find(client, project, &[service.to_owned()]).await?;
     exec::await_replica(client, &format!("{}{service}", deployed.prefix), index).await;
     let mut tasks = deployed.tasks(client).await?;
-    tasks.retain(|it| services::has_container(it) && index.is_none_or(|slot| slot == it.slot));
+    tasks.retain(|it| it.has_container() && index.is_none_or(|slot| slot == it.slot));
     // A task that is shutting down counts only if there is no other.
     let should_run = |task: &v1::Task| task.desired() == v1::DesiredState::Running;
     if tasks.iter().any(should_run) {
@@ -82,9 +81,4 @@ pub async fn running_tasks(
             .hint("swarmctl compose ps --all"));
     }
     Ok(tasks)
-}
-
-/// Returns `SERVICE.SLOT`, e.g. `shop_web.2`.
-pub fn task_name(task: &v1::Task) -> String {
-    format!("{}.{}", task.service_name, task.slot)
 }

@@ -4,8 +4,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::process::ExitCode;
 
 use swarm_model::PortMode;
+use swarm_proto::v1;
 
-use super::deployed::{DeployedServices, running_tasks, task_name};
+use super::deployed::{DeployedServices, running_tasks};
 use crate::cli::{ComposeCopyArgs, ComposePortArgs, CopyArgs, ExecArgs, ProjectArgs};
 use crate::client::Client;
 use crate::commands::exec::{self, stats};
@@ -55,12 +56,10 @@ pub async fn copy(client: &Client, project: &ProjectArgs, args: ComposeCopyArgs)
 
 pub async fn top(client: &Client, project: &ProjectArgs, services: &[String]) -> Result<()> {
     let mut tasks = DeployedServices::find(client, project, services).await?.tasks(client).await?;
-    tasks.retain(|it| {
-        services::has_container(it) && !it.status.iter().filter_map(|it| it.restarts).any(|it| it.is_waiting)
-    });
+    tasks.retain(|it| it.has_container() && !it.container_restarts().is_waiting);
     tasks.sort_by(|one, other| (&one.service_name, one.slot).cmp(&(&other.service_name, other.slot)));
     let ids: Vec<String> = tasks.iter().map(|task| task.id.clone()).collect();
-    let mut names = tasks.iter().map(task_name);
+    let mut names = tasks.iter().map(v1::Task::name);
     for_each_name(&ids, async |id| {
         println!("{}", names.next().unwrap_or_default());
         stats::top(client, id.to_owned(), &Format::Table).await?;
@@ -76,7 +75,7 @@ pub async fn port(client: &Client, project: &ProjectArgs, args: &ComposePortArgs
     let task = running_tasks(client, project, service, *index).await?.remove(0);
     let mut service_ports = services::get(client, &task.service_id).await?.ports;
     // The task has the numbers of its host-mode ports, which can differ between tasks.
-    let is_host = |port: &swarm_proto::v1::PortSpec| port.mode() == swarm_proto::v1::port_spec::Mode::Host;
+    let is_host = |port: &v1::PortSpec| port.mode() == v1::port_spec::Mode::Host;
     service_ports.retain(|port| !is_host(port));
     service_ports.extend(task.ports.iter().filter(|port| is_host(port)).cloned());
     let ports = published_ports::from_wire(&service_ports);

@@ -7,13 +7,12 @@ use swarm_docker::to_docker::{familiar_name, split_tag};
 use swarm_model::{Stack, SystemFields};
 use swarm_proto::v1;
 
-use super::deployed::{DeployedServices, task_name};
+use super::deployed::DeployedServices;
 use crate::cli::{ComposeImagesArgs, ComposeLsArgs, ProjectArgs, PsArgs};
 use crate::client::Client;
 use crate::commands::task;
 use crate::failure::Result;
 use crate::output::{ANY_VALUE, Format, Row, filter, format_size, print, short_id};
-use crate::services;
 
 pub async fn list_tasks(
     client: &Client,
@@ -25,7 +24,7 @@ pub async fn list_tasks(
     if !names_only {
         return task::ps(client, tasks, args).await;
     }
-    let shown = tasks.iter().filter(|task| args.all || services::has_container(task));
+    let shown = tasks.iter().filter(|task| args.all || task.has_container());
     let names: BTreeSet<_> = shown.map(|task| task.service_name.as_str()).collect();
     for name in names {
         println!("{}", name.strip_prefix(&deployed.prefix).unwrap_or(name));
@@ -37,7 +36,7 @@ pub async fn list_tasks(
 pub async fn list_images(client: &Client, project: &ProjectArgs, args: &ComposeImagesArgs) -> Result<()> {
     let mut tasks = DeployedServices::find(client, project, &args.services).await?.tasks(client).await?;
     tasks.retain(|task| task.desired() != v1::DesiredState::Remove);
-    tasks.sort_by_key(|task| (services::has_container(task), task.meta.map(|meta| meta.created_at)));
+    tasks.sort_by_key(|task| (task.has_container(), task.meta.map(|meta| meta.created_at)));
     let newest: BTreeMap<_, _> = tasks.iter().map(|task| ((&task.service_name, task.slot), task)).collect();
     // Listed tasks have no specs, so each task is fetched.
     let mut replicas = Vec::new();
@@ -73,7 +72,7 @@ fn image_row(task: &v1::Task, stored: &[v1::Image], format: &Format) -> Row {
         }
     };
     Row::default()
-        .column("CONTAINER", "ContainerName", task_name(task))
+        .column("CONTAINER", "ContainerName", task.name())
         .column("REPOSITORY", "Repository", repository)
         .column("TAG", "Tag", tag.unwrap_or("<none>"))
         .column("IMAGE ID", "ID", id)
@@ -91,8 +90,8 @@ struct ProjectSummary<'a> {
 }
 
 pub async fn list_projects(client: &Client, args: &ComposeLsArgs) -> Result<()> {
-    let services = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
-    let tasks = services::list_all(client).await?;
+    let services = client.list_services().await?;
+    let tasks = client.list_tasks().await?;
     let mut slots: BTreeMap<&str, BTreeMap<u32, Vec<&v1::Task>>> = BTreeMap::new();
     for task in tasks.iter().filter(|task| task.desired() != v1::DesiredState::Remove) {
         slots.entry(&task.service_id).or_default().entry(task.slot).or_default().push(task);
@@ -124,9 +123,9 @@ pub async fn list_projects(client: &Client, args: &ComposeLsArgs) -> Result<()> 
 impl ProjectSummary<'_> {
     /// Counts one replica, given all tasks of its slot.
     fn add_replica(&mut self, tasks: &[&v1::Task]) {
-        if tasks.iter().any(|task| services::has_container(task)) {
+        if tasks.iter().any(|task| task.has_container()) {
             self.running_replicas += 1;
-        } else if tasks.iter().all(|task| services::has_ended(task)) {
+        } else if tasks.iter().all(|task| task.has_ended()) {
             self.exited_replicas += 1;
         } else {
             self.created_replicas += 1;

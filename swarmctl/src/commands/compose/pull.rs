@@ -27,8 +27,7 @@ pub async fn run(client: &Client, project: &ProjectArgs, args: &ComposePullArgs)
     let project = project::open_selected(project, &args.services)?;
     let volumes = seed_volumes::list_volumes(client).await?;
     name_clash::check_origin(client, &project, &volumes).await?;
-    let services = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
-    let mut specs: Vec<v1::ServiceSpec> = services.into_iter().filter_map(|service| service.spec).collect();
+    let mut specs: Vec<v1::ServiceSpec> = client.list_service_specs().await?;
     specs.retain(|spec| spec.labels.get(swarm_model::Stack::LABEL) == Some(&project.project_name));
     let images = images_to_pull(&project, &specs, args);
     let names: Vec<String> = images.keys().cloned().collect();

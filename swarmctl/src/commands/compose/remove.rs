@@ -9,7 +9,7 @@ use crate::client::Client;
 use crate::commands::{service, volume};
 use crate::failure::{Failure, Result};
 use crate::prompt::{self, Echo};
-use crate::services::{self, control};
+use crate::services::control;
 
 pub async fn run(client: &Client, project: &ProjectArgs, args: &ComposeRmArgs) -> Result<()> {
     let mut names = Vec::new();
@@ -35,17 +35,17 @@ pub async fn run(client: &Client, project: &ProjectArgs, args: &ComposeRmArgs) -
 /// Whether the service was stopped or all its tasks have exited permanently. A scheduled job counts only if stopped.
 async fn is_stopped(client: &Client, service: &v1::Service) -> Result<bool> {
     let Some(spec) = &service.spec else { return Ok(false) };
-    let tasks = services::list_for_service(client, service).await?;
+    let tasks = client.tasks_of(&service.id).await?;
     let restart = spec.task.as_ref().and_then(|task| task.restart).unwrap_or_default().condition();
     let may_restart = restart == v1::restart_policy::Condition::Any && service.completed_tasks.is_none();
     let has_exited =
-        spec.schedule.is_none() && !may_restart && !tasks.is_empty() && tasks.iter().all(services::has_ended);
+        spec.schedule.is_none() && !may_restart && !tasks.is_empty() && tasks.iter().all(v1::Task::has_ended);
     Ok(spec.stopped || has_exited && !service.asleep)
 }
 
 /// The anonymous volumes that these services mount and no other service does.
 async fn anonymous_volumes(client: &Client, services: &[String]) -> Result<Vec<String>> {
-    let volumes = client.volumes().list(v1::ListVolumesRequest {}).await?.into_inner().volumes;
+    let volumes = client.list_volumes().await?;
     let is_exclusive = |volume: &v1::Volume| {
         let owner = volume.labels.anonymous_owner().filter(|owner| volume.services.contains(owner));
         owner.is_some() && volume.services.iter().all(|user| services.contains(user))

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use swarm_proto::v1;
 
 use crate::client::Client;
+use crate::services;
 use crate::services::reruns::{self, RunOutcome};
-use crate::services::{self};
 
 /// How long to wait for a starting task, which may need an image pull or a dependency's first health check.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
@@ -66,7 +66,7 @@ async fn wait(client: &Client, name: &str, selection: &TaskSelection) {
         {
             return eprintln!("warning: {name} is asleep, and cannot be woken: {failure}");
         }
-        let Ok(tasks) = services::list_for_service(client, &service).await else { return };
+        let Ok(tasks) = client.tasks_of(&service.id).await else { return };
         let (Some(limit), Some(spec)) = (wait_timeout(&service, &tasks, selection), &service.spec) else {
             return;
         };
@@ -89,7 +89,7 @@ async fn wait(client: &Client, name: &str, selection: &TaskSelection) {
 async fn has_failed_dependency(client: &Client, spec: &v1::ServiceSpec) -> bool {
     for name in reruns::awaited_dependencies(spec) {
         if let Ok(service) = services::get(client, name).await
-            && let Ok(tasks) = services::list_for_service(client, &service).await
+            && let Ok(tasks) = client.tasks_of(&service.id).await
             && RunOutcome::from_tasks(&service, &tasks) == RunOutcome::Failed
         {
             return true;
@@ -113,9 +113,8 @@ fn wait_timeout(service: &v1::Service, tasks: &[v1::Task], selection: &TaskSelec
         let has_current = selected().any(|task| has_running_container(task) && is_current(task));
         return (is_replaced && !has_current).then_some(REPLACEMENT_TIMEOUT);
     }
-    if let Some(next) = selected().rfind(|task| should_run(task)) {
-        let exits =
-            next.restarts + next.status.as_ref().and_then(|it| it.restarts).map_or(0, |it| it.short_runs);
+    if let Some(next) = selected().rfind(|task| task.is_live()) {
+        let exits = next.restarts + next.container_restarts().short_runs;
         return Some(if next.node_id.is_empty() || exits > 1 { STUCK_TASK_TIMEOUT } else { START_TIMEOUT });
     }
     // No task is starting. Wait briefly if one is expected: the managers create tasks shortly after a change.
@@ -127,17 +126,13 @@ fn wait_timeout(service: &v1::Service, tasks: &[v1::Task], selection: &TaskSelec
         .then_some(STUCK_TASK_TIMEOUT)
 }
 
-fn should_run(task: &v1::Task) -> bool {
-    task.desired() <= v1::DesiredState::Running && !services::has_ended(task)
-}
-
 /// Whether the task should run and has a container. A starting task has one only once it reports a PID.
 fn has_running_container(task: &v1::Task) -> bool {
     let has_process = |status: &v1::TaskStatus| {
         status.state() == v1::TaskState::Running
             || status.pid != 0 && !status.restarts.is_some_and(|it| it.is_waiting)
     };
-    should_run(task) && task.status.as_ref().is_some_and(has_process)
+    task.is_live() && task.status.as_ref().is_some_and(has_process)
 }
 
 #[cfg(test)]

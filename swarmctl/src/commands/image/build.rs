@@ -81,15 +81,9 @@ async fn build_and_deploy(client: &Client, args: &BuildArgs) -> Result<()> {
 /// Suggests the next command: update a service that runs another version of the image, or create a service.
 async fn suggest_command(client: &Client, image: &str) -> String {
     let repository = |image: &str| split_tag(familiar_name(image)).0.to_owned();
-    let services = client.services().list(v1::ListServicesRequest::default()).await;
-    let services = services.map(|services| services.into_inner().services).unwrap_or_default();
-    let specs = services.into_iter().filter_map(|service| service.spec);
-    let mut matching = specs.filter(|spec| {
-        let image_of = |spec: &v1::ServiceSpec| {
-            Some(spec.task.as_ref()?.container.as_ref()?.image.as_ref()?.name.clone())
-        };
-        image_of(spec).is_some_and(|running| repository(&running) == repository(image))
-    });
+    let specs = client.list_service_specs().await.unwrap_or_default().into_iter();
+    let mut matching =
+        specs.filter(|spec| spec.image().is_some_and(|it| repository(&it.name) == repository(image)));
     match matching.next() {
         Some(service) => format!("swarmctl service update --image {image} {}", service.name),
         None => {

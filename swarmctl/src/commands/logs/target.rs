@@ -102,7 +102,7 @@ impl LogTarget {
 
     /// Resolves the short `names` of a Compose project's services, or the whole project if `names` is empty.
     pub async fn project(client: &Client, stack: String, names: &[String]) -> Result<Vec<Self>> {
-        let services = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
+        let services = client.list_services().await?;
         let deployed: Vec<(String, String)> = (services.into_iter())
             .filter_map(|service| Some((service.spec?, service.id)))
             .filter(|(spec, _)| spec.labels.get(Stack::LABEL) == Some(&stack))

@@ -13,8 +13,7 @@ use crate::output::{Format, Row, print};
 /// Prints the connection counts of `services`, or of all services if the list is empty.
 pub async fn connections(client: &Client, services: &[String], format: &Format) -> Result<()> {
     let all = client.services().list(v1::ListServicesRequest::default()).await?.into_inner().services;
-    if let Some(unknown) = services.iter().find(|request| !all.iter().any(|it| service_name(it) == **request))
-    {
+    if let Some(unknown) = services.iter().find(|request| !all.iter().any(|it| it.name() == **request)) {
         return Err(Failure::failed(format!("service {unknown:?} not found")).hint("swarmctl service ls"));
     }
     let nodes = client.nodes().list(v1::ListNodesRequest::default()).await?.into_inner().nodes;
@@ -48,17 +47,13 @@ pub async fn connections(client: &Client, services: &[String], format: &Format) 
     print(&rows, format, &["SERVICE", "AT", "TASKS", "CONNECTIONS", "REFUSED"])
 }
 
-fn service_name(service: &v1::Service) -> &str {
-    service.spec.as_ref().map_or("", |spec| &spec.name)
-}
-
 /// Returns the service that `count` belongs to. Nodes do not report which service publishes a port.
 fn service_of<'a>(count: &'a v1::ConnectionCount, all: &'a [v1::Service]) -> Option<&'a str> {
     if !count.network.is_empty() {
         return Some(&count.service);
     }
     let is_same_port = |port: &v1::PortSpec| (port.protocol, port.published) == (count.protocol, count.port);
-    all.iter().find(|service| service.ports.iter().any(is_same_port)).map(service_name)
+    all.iter().find(|service| service.ports.iter().any(is_same_port)).map(v1::Service::name)
 }
 
 /// Returns the label of the connections' destination: a published port such as `80/tcp`, or a network name.

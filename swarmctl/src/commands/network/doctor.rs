@@ -18,7 +18,7 @@ const MAX_LISTED_HOSTS: usize = 5;
 
 /// Prints one line per finding. Fails if a check failed or the managers are unreachable.
 pub async fn run(client: &Client, network: Option<&str>, format: &Format) -> Result<()> {
-    let mut findings = encryption::findings(&encryption::get_cluster(client).await?);
+    let mut findings = encryption::findings(&client.get_cluster().await?);
     findings.extend(check_networks(client, network).await?);
     report_findings(&findings, format)
 }

@@ -76,7 +76,7 @@ impl Page {
             return;
         }
         self.add_heading("Tasks");
-        let name = |task: &v1::Task| format!("{}.{}", task.service_name, task.slot);
+        let name = |task: &v1::Task| task.name();
         let shown = &tasks[..tasks.len().min(MAX_TASKS)];
         let names = shown.iter().map(|task| name(task).chars().count()).max().unwrap_or_default();
         let nodes = shown.iter().map(|task| task.node_hostname.chars().count()).max().unwrap_or_default();

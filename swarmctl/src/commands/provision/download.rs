@@ -1,7 +1,6 @@
 //! Downloads the files of a release. The caller verifies them against the release's checksum file.
 
 use std::io::Write;
-use std::net::IpAddr;
 use std::time::Duration;
 
 use reqwest::redirect::{Attempt, Policy};
@@ -10,6 +9,7 @@ use swarm_errors::chain;
 use tempfile::{NamedTempFile, TempPath};
 
 use crate::failure::{Failure, Result};
+use crate::oidc::is_loopback;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -78,11 +78,6 @@ fn download_path(path: &str) -> String {
         Some((project, "latest")) => format!("{project}/releases/latest/download/"),
         _ => format!("{}/", path.replace("/releases/tag/", "/releases/download/")),
     }
-}
-
-fn is_loopback(url: &Url) -> bool {
-    let host = url.host_str().unwrap_or_default();
-    host == "localhost" || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
 /// Whether `url` may be requested for a download that began at `first`.

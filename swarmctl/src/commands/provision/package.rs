@@ -128,7 +128,7 @@ pub struct Package {
 
 impl Package {
     fn read(name: &str, path: PathBuf, format: PackageFormat) -> Result<Self> {
-        let sha256 = sha256(&path).map_err(|error| read_failure(&path, &error))?;
+        let sha256 = sha256(&path).map_err(|error| Failure::unreadable(path.display(), error))?;
         Ok(Self { name: name.to_owned(), requirements: requirements::read(&path), path, format, sha256 })
     }
 }
@@ -202,7 +202,7 @@ impl PackageSource {
         let text = match File::open(&path).and_then(|file| text_file::read_strict(file, MAX_CHECKSUMS_BYTES))
         {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            text => text.map_err(|error| read_failure(Path::new(CHECKSUM_FILE), &error))?,
+            text => text.map_err(|error| Failure::unreadable(CHECKSUM_FILE, error))?,
         };
         let lines = text.lines().filter_map(|line| line.trim().split_once(char::is_whitespace));
         let entry = |(sum, path): (&str, &str)| {
@@ -227,8 +227,8 @@ impl PackageSource {
                 Ok(("swarmd and swarmctl".to_owned(), PackageFormat::Tar))
             }
             Location::Directory(directory) => {
-                let entries =
-                    std::fs::read_dir(directory).map_err(|error| read_failure(directory, &error))?;
+                let entries = std::fs::read_dir(directory)
+                    .map_err(|error| Failure::unreadable(directory.display(), error))?;
                 let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
                 find_package(&directory.display().to_string(), names.collect(), platform)
             }
@@ -336,10 +336,6 @@ fn sha256(path: &Path) -> io::Result<String> {
         file.consume(file.buffer().len());
     }
     Ok(hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect())
-}
-
-fn read_failure(path: &Path, error: &io::Error) -> Failure {
-    Failure::failed(format!("cannot read {}", path.display())).cause(error.to_string())
 }
 
 #[cfg(test)]

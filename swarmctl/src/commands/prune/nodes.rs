@@ -19,7 +19,7 @@ pub struct PrunedNodes {
 }
 
 pub async fn prune(client: &Client, request: v1::PruneNode) -> Result<PrunedNodes> {
-    let mut nodes = client.nodes().list(v1::ListNodesRequest {}).await?.into_inner().nodes;
+    let mut nodes = client.list_nodes().await?;
     nodes.sort_by(|a, b| hostname(a).cmp(hostname(b)));
     let is_upgraded = has_format_14(client).await?;
     let mut results = prune_nodes(Cluster::new(client.channel(), OperatorRole::Deployer), nodes, request);

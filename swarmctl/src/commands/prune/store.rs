@@ -17,13 +17,13 @@ const MAX_LISTED_HOLDERS: usize = 20;
 
 /// Returns the images of all services' current specs, including those of stopped services.
 pub async fn used_images(client: &Client) -> Result<Vec<v1::ImageRef>> {
-    let services = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
+    let services = client.list_services().await?;
     Ok(distinct_images(services.into_iter().filter_map(|service| service.spec)))
 }
 
 /// Returns the images of the current specs, and of the specs that a rollback returns to.
 pub async fn images_kept_on_nodes(client: &Client) -> Result<Vec<v1::ImageRef>> {
-    let services = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
+    let services = client.list_services().await?;
     let mut specs = Vec::new();
     for service in services {
         specs.extend(service.spec);

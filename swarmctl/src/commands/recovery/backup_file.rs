@@ -14,8 +14,7 @@ const TAR_BLOCK_BYTES: usize = 512;
 /// Returns the bytes of the plain backup file.
 pub fn open(path: &Path, identity: Option<&Path>) -> Result<Box<dyn Read + Send>> {
     let shown = path.display();
-    let unreadable =
-        |error: io::Error| Failure::failed(format!("cannot read {shown}")).cause(error.to_string());
+    let unreadable = |error: io::Error| Failure::unreadable(&shown, error);
     let file = BufReader::new(File::open(path).map_err(unreadable)?);
     if !is_encrypted(path) {
         return Ok(Box::new(file));

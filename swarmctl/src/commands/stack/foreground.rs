@@ -15,7 +15,7 @@ use crate::cli::{DeployArgs, ForegroundArgs, LogDisplayArgs, WaitArgs};
 use crate::client::Client;
 use crate::commands::run::TerminationSignals;
 use crate::commands::{exec, logs};
-use crate::deploy::apply;
+use crate::deploy::apply::{self, ExitedServicePolicy};
 use crate::deploy::progress::FollowUntil;
 use crate::failure::{Failure, FailureCode, Result};
 use crate::output::rfc3339;
@@ -32,11 +32,10 @@ pub async fn up(
     names: &[String],
     options: &ForegroundArgs,
 ) -> Result<ExitCode> {
-    let earlier_tasks =
-        services::list_all(client).await?.into_iter().map(|task| (task.id.clone(), task)).collect();
+    let earlier_tasks = client.list_tasks().await?.into_iter().map(|task| (task.id.clone(), task)).collect();
     let mut output = LogFollower::new(client, options.no_log_prefix);
     (args.wait.detach, args.keep_failed) = (true, true);
-    let stack = apply::up(client, &args, names, FollowUntil::Settled).await?;
+    let stack = apply::deploy(client, &args, names, FollowUntil::Settled, ExitedServicePolicy::Rerun).await?;
     let mut signals = TerminationSignals::install()?;
     let mut services = Vec::new();
     for spec in &stack.services {
@@ -83,14 +82,13 @@ async fn watch(
     let mut waiting: Vec<&v1::ServiceSpec> = run.specs.iter().collect();
     loop {
         let tasks = output.print_during(tasks_of(client, services)).await?;
-        let shown = tasks
-            .iter()
-            .filter(|it| !run.exited_earlier(it) && (services::has_container(it) || services::has_ended(it)));
+        let shown =
+            tasks.iter().filter(|it| !run.exited_earlier(it) && (it.has_container() || it.has_ended()));
         shown.for_each(|task| output.follow(task, run.earlier_tasks.contains_key(&task.id)));
         if let Some(reason) = run.stop_reason(&tasks) {
             return Ok(reason);
         }
-        if tasks.iter().all(services::has_ended)
+        if tasks.iter().all(v1::Task::has_ended)
             && output.print_during(is_any_stopped(client, services)).await?
         {
             return Err(Failure::failed("another command stopped the services"));
@@ -118,12 +116,7 @@ async fn is_any_stopped(client: &Client, services: &[v1::Service]) -> Result<boo
 async fn tasks_of(client: &Client, services: &[v1::Service]) -> Result<Vec<v1::Task>> {
     let mut tasks = Vec::new();
     for service in services {
-        let listed = client.retry(|| {
-            let request = v1::ListTasksRequest { service_id: service.id.clone(), ..Default::default() };
-            let mut tasks = client.tasks();
-            async move { tasks.list(request).await }
-        });
-        tasks.extend(listed.await?.into_inner().tasks);
+        tasks.extend(crate::deploy::progress::tasks_of(client, service).await?);
     }
     Ok(tasks)
 }

@@ -51,7 +51,7 @@ async fn exists(client: &Client, name: &str) -> Result<bool> {
 }
 
 async fn volumes_of(client: &Client, stack: &str) -> Result<Vec<v1::Volume>> {
-    let mut volumes = client.volumes().list(v1::ListVolumesRequest {}).await?.into_inner().volumes;
+    let mut volumes = client.list_volumes().await?;
     volumes.retain(|volume| volume.labels.get(Stack::LABEL).is_some_and(|owner| owner == stack));
     Ok(volumes)
 }
@@ -105,7 +105,7 @@ async fn remove_stack(
     wait: &WaitArgs,
 ) -> Result<()> {
     let name = stack.name.clone();
-    let all = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
+    let all = client.list_services().await?;
     let is_in_stack =
         |service: &v1::Service| service.spec.as_ref().is_some_and(|spec| stack.services.contains(&spec.name));
     let services = all.into_iter().filter(is_in_stack).collect();
@@ -124,13 +124,9 @@ async fn remove_stack(
 }
 
 async fn print_kept_volumes(client: &Client, name: &str, wait: &WaitArgs) -> Result<()> {
-    let kept = client.volumes().list(v1::ListVolumesRequest {}).await?.into_inner().volumes;
-    let is_kept = |volume: &&v1::Volume| {
-        volume.labels.get(swarm_model::Stack::LABEL).is_some_and(|stack| stack == name)
-            && !volume.removed
-            && volume.directory.is_none()
-    };
-    let kept: Vec<&str> = kept.iter().filter(is_kept).map(|volume| volume.name.as_str()).collect();
+    let volumes = volumes_of(client, name).await?;
+    let kept = volumes.iter().filter(|volume| !volume.removed && volume.directory.is_none());
+    let kept: Vec<&str> = kept.map(|volume| volume.name.as_str()).collect();
     if !kept.is_empty() && !wait.quiet {
         let (list, arguments) = (kept.join(", "), kept.join(" "));
         eprintln!("volumes kept: {list}   to delete them: swarmctl volume rm {arguments}");

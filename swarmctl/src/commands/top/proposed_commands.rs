@@ -4,7 +4,7 @@ use swarm_proto::v1;
 
 use super::command::{CommandLine, is_safe_text};
 use super::keys::{KeyEffect, ResumeMode};
-use super::state::{ConnectionState, Prompt, Screen, Selection, StatusLine, TopState, task_name};
+use super::state::{ConnectionState, Prompt, Screen, Selection, StatusLine, TopState};
 use super::{draw, search};
 
 pub fn selected_subject(state: &TopState) -> Option<v1::Subject> {
@@ -22,7 +22,7 @@ pub fn selected_subject(state: &TopState) -> Option<v1::Subject> {
         Selection::Node(id) => subject(v1::ObjectKind::Node, &id, &state.node(&id)?.hostname),
         Selection::Service(id) => subject(v1::ObjectKind::Service, &id, &state.service(&id)?.name),
         Selection::Task(name) => {
-            let task = draw::newest_tasks(state).into_iter().find(|task| task_name(task) == name)?;
+            let task = draw::newest_tasks(state).into_iter().find(|task| task.name() == name)?;
             subject(v1::ObjectKind::Task, &task.id, &name)
         }
         Selection::Nodes | Selection::Services | Selection::SearchResult(_) => None,

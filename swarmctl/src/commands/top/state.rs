@@ -221,9 +221,7 @@ impl TopState {
                     .or(Some(Selection::Nodes))
             }
             Screen::Nodes { .. } => self.overview.nodes.first().map(|node| Selection::Node(node.id.clone())),
-            Screen::Object(_) => {
-                draw::newest_tasks(self).first().map(|task| Selection::Task(task_name(task)))
-            }
+            Screen::Object(_) => draw::newest_tasks(self).first().map(|task| Selection::Task(task.name())),
             Screen::Search { .. } => Some(Selection::SearchResult(0)),
             Screen::Help => None,
         }
@@ -316,9 +314,4 @@ impl TopState {
         };
         self.overview.problems.iter().filter(affects_object).cloned().collect()
     }
-}
-
-/// Returns a task's display name, e.g. `shop_web.2`.
-pub fn task_name(task: &v1::Task) -> String {
-    format!("{}.{}", task.service_name, task.slot)
 }

@@ -17,7 +17,7 @@ use tonic::Code;
 
 use super::create_backup::mounted_with;
 use super::moving::ProgressLine;
-use super::{create, find_existing, get, get_any_volume, list_all, list_registered, restore_lost};
+use super::{create, find_existing, get, get_any_volume, list_all, restore_lost};
 use crate::cli::{S3Args, VolumeRestoreArgs};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
@@ -60,9 +60,7 @@ pub fn read_identity(file: Option<&Path>) -> Result<String> {
     let Some(file) = file else { return Ok(String::new()) };
     let mut text = String::new();
     let read = std::fs::File::open(file).and_then(|it| it.take(MAX_IDENTITY_BYTES).read_to_string(&mut text));
-    read.map_err(|error| {
-        Failure::failed(format!("cannot read {}", file.display())).cause(error.to_string())
-    })?;
+    read.map_err(|error| Failure::unreadable(file.display(), error))?;
     let keys = text
         .trim_start_matches('\u{feff}')
         .lines()
@@ -153,7 +151,7 @@ fn notes(backup: &v1::Backup) -> String {
 
 /// Lists the volumes that have a backup schedule.
 pub async fn list_schedules(client: &Client, format: &Format, quiet: bool) -> Result<()> {
-    let volumes = list_registered(client).await?;
+    let volumes = client.list_volumes().await?;
     let scheduled = volumes.iter().filter_map(|volume| Some((&volume.name, volume.backups.as_ref()?)));
     if quiet {
         scheduled.for_each(|(name, _)| println!("{name}"));

@@ -21,7 +21,7 @@ pub async fn run(client: &Client, name: &str, path: Option<PathBuf>) -> Result<(
     }
     let path = std::path::absolute(path.map_or_else(|| project_path(&volume), Ok)?)?;
     let path = normalize(&path).to_string_lossy().into_owned();
-    let nodes = client.nodes().list(v1::ListNodesRequest {}).await?.into_inner().nodes;
+    let nodes = client.list_nodes().await?;
     let mut nodes: Vec<&v1::Node> = nodes.iter().collect();
     nodes.sort_by_key(|node| node.id != volume.owner_id);
     let node = local_node::find(client, nodes, &[&path]).await?.ok_or_else(|| {

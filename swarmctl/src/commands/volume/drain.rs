@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use swarm_proto::v1;
 use swarm_proto::v1::leaving_data::Prospect;
 
-use super::{list_registered, moving};
+use super::moving;
 use crate::client::Client;
 use crate::failure::{Failure, Result};
 use crate::output::format_size;
@@ -15,7 +15,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub async fn print_plan(client: &Client, node: &str) -> Result<()> {
     let data = list_data_to_move(client, node).await?;
-    let nodes = client.nodes().list(v1::ListNodesRequest {}).await?.into_inner().nodes;
+    let nodes = client.list_nodes().await?;
     let hostname = |node: v1::Node| (node.id, node.engine.unwrap_or_default().hostname);
     let hostnames: BTreeMap<String, String> = nodes.into_iter().map(hostname).collect();
     let planned_moves = |data: &v1::LeavingData| match &data.prospect {
@@ -45,7 +45,7 @@ pub async fn wait_for_moves(client: &Client, node: &v1::Node) -> Result<()> {
     let mut last_response = Instant::now();
     let remaining = loop {
         let responses =
-            async { Ok((list_registered(client).await?, list_data_to_move(client, &node.id).await?)) };
+            async { Ok((client.list_volumes().await?, list_data_to_move(client, &node.id).await?)) };
         let (volumes, data) = match responses.await {
             Ok(responses) => responses,
             Err(_) if last_response.elapsed() < moving::UNREACHABLE_TIMEOUT => {

@@ -6,7 +6,7 @@ use swarm_proto::v1;
 
 use super::super::recovery::confirm;
 use super::trash::Removal;
-use super::{get_any_volume, hostname, list_registered, node_summary, total_size, volume_row};
+use super::{get_any_volume, hostname, node_summary, total_size, volume_row};
 use crate::cli::PruneArgs;
 use crate::client::Client;
 use crate::failure::{Failure, Result};
@@ -53,7 +53,7 @@ pub async fn remove_copy(client: &Client, name: &str, node: &str, force: bool, p
 }
 
 pub async fn prune(client: &Client, args: &PruneArgs) -> Result<()> {
-    let all = list_registered(client).await?;
+    let all = client.list_volumes().await?;
     let mut volumes: BTreeMap<&str, &v1::Volume> =
         all.iter().map(|volume| (volume.name.as_str(), volume)).collect();
     let rows = filter(all.iter().map(volume_row).collect(), &args.filter, &[("label", "Labels", ANY_VALUE)])?;

@@ -67,7 +67,7 @@ pub async fn find(
     let TrashSelection { volumes, stack, id, node } = selection;
     let nodes = match node {
         Some(node) => vec![client.nodes().get(v1::GetNodeRequest { node: node.clone() }).await?.into_inner()],
-        None => client.nodes().list(v1::ListNodesRequest {}).await?.into_inner().nodes,
+        None => client.list_nodes().await?,
     };
     let list = async |node: &v1::Node| {
         let hostname = node.engine.as_ref().map_or("", |engine| &engine.hostname);
@@ -138,7 +138,7 @@ impl Removal {
             return Ok(());
         }
         let remaining = self.await_nodes(client).await?;
-        let cluster = client.clusters().get(v1::GetClusterRequest {}).await?.into_inner();
+        let cluster = client.get_cluster().await?;
         let has_trash = cluster.state_format >= Some(TrashTerms::FORMAT) && !self.purge;
         let retention_ms = if has_trash { cluster.trash_retention_ms } else { 0 };
         for volume in &self.volumes {
@@ -159,7 +159,7 @@ impl Removal {
     pub async fn await_nodes(&self, client: &Client) -> Result<Vec<v1::Volume>> {
         let deadline = Instant::now() + REMOVAL_TIMEOUT;
         loop {
-            let remaining = super::list_registered(client).await?;
+            let remaining = client.list_volumes().await?;
             let copies = self.volumes.iter().flat_map(|it| it.copies.iter().map(move |copy| (it, copy)));
             let is_done = copies
                 .filter_map(|(volume, copy)| pending_copy(&remaining, volume, copy))

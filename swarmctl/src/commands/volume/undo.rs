@@ -17,7 +17,7 @@ use crate::task_stream::{copy, undo};
 
 pub async fn run(client: &Client, args: &UndoArgs) -> Result<()> {
     // A removal through the Docker API returns before the nodes have moved the data to their trash.
-    let removed = super::list_registered(client).await?.into_iter().filter(|it| it.removed).collect();
+    let removed = client.list_volumes().await?.into_iter().filter(|it| it.removed).collect();
     trash::Removal { volumes: removed, purge: false, quiet: true, detach: false }.await_nodes(client).await?;
     let volumes = super::list_all(client).await?;
     let entries = plan(client, args, &volumes).await?;

@@ -11,8 +11,8 @@ use swarm_proto::v1;
 
 use crate::client::Client;
 use crate::deploy::directory_stats::{DirectoryStats, content_digest};
+use crate::deploy::seed_volumes;
 use crate::failure::{Failure, Result};
-use crate::services::list_for_service;
 
 /// The mount point of the file system that has the path, or its nearest existing ancestor.
 pub fn mount_point(path: &Path) -> Option<PathBuf> {
@@ -68,12 +68,12 @@ pub async fn needs_remount(
     let created = fs::metadata(source).ok().filter(fs::Metadata::is_dir).and_then(|it| it.created().ok());
     let Some(volume) = volume.filter(|it| created > Some(time(it.directory_since))) else { return Ok(false) };
     let is_older = |it: &v1::TaskStatus| it.state() == v1::TaskState::Running && Some(time(it.at)) < created;
-    for service in client.services().list(v1::ListServicesRequest {}).await?.into_inner().services {
+    for service in client.list_services().await? {
         let Some(name) = service.spec.as_ref().map(|it| &it.name).filter(|it| volume.services.contains(it))
         else {
             continue;
         };
-        let tasks = list_for_service(client, &service).await?;
+        let tasks = client.tasks_of(&service.id).await?;
         if tasks.iter().any(|it| it.node_id == volume.owner_id && it.status.as_ref().is_some_and(is_older)) {
             if !path.is_written {
                 return Ok(true);
@@ -88,11 +88,8 @@ pub async fn needs_remount(
 
 /// Whether the path is missing, or is a directory that contains only placeholder files such as `.gitkeep`.
 pub fn is_placeholder(path: &str) -> bool {
-    let is_marker = |entry: io::Result<fs::DirEntry>| {
-        entry.is_ok_and(|entry| {
-            [".gitkeep", ".keep", ".gitignore"].iter().any(|name| entry.file_name() == *name)
-        })
-    };
+    let is_marker =
+        |entry: io::Result<fs::DirEntry>| entry.is_ok_and(|it| seed_volumes::is_placeholder(&it.path()));
     fs::read_dir(path)
         .map_or_else(|error| error.kind() == io::ErrorKind::NotFound, |mut entries| entries.all(is_marker))
 }

@@ -60,8 +60,7 @@ impl ClusterSnapshot {
             let Some(spec) = spec.and_then(|spec| ServiceSpec::try_from(spec).ok()) else { continue };
             let is_bound = |mount: &Mount| mount.holds_data() && matches!(mount.kind, MountKind::Bind { .. });
             if cluster.allows_host_paths && spec.task.container.mounts.iter().any(is_bound) {
-                let request = v1::ListTasksRequest { service_id: id, ..Default::default() };
-                let tasks = client.tasks().list(request).await?.into_inner().tasks.into_iter();
+                let tasks = client.tasks_of(&id).await?.into_iter();
                 let live = tasks
                     .filter(|task| task.desired() == v1::DesiredState::Running && !task.node_id.is_empty());
                 cluster.bind_mount_nodes.insert(spec.name.clone(), live.map(|task| task.node_id).collect());
@@ -195,7 +194,7 @@ impl ClusterSnapshot {
         let mut data_nodes = owners.chain(self.bind_mount_nodes.get(name).into_iter().flatten());
         if spec.mode.is_global() {
             Some(format!("{name} runs on every node"))
-        } else if !satisfies_constraints(spec, node) {
+        } else if !spec.task.placement.constraints.iter().all(|it| node.satisfies(it)) {
             Some(format!("the placement constraints of {name} exclude this node"))
         } else if spec.on_node_loss.is_some_and(|it| it != OnNodeLoss::Wait)
             || mounted().any(|it| it.warm_copies > 0)
@@ -240,19 +239,4 @@ fn must_share_node(one: &ServiceSpec, other: &ServiceSpec) -> bool {
 
 fn is_inactive(node: &v1::Node) -> bool {
     node.spec.as_ref().is_some_and(|it| it.availability() != v1::NodeAvailability::Active)
-}
-
-fn satisfies_constraints(spec: &ServiceSpec, node: &v1::Node) -> bool {
-    let parts = || {
-        Some((
-            node.id.parse().ok()?,
-            node.spec.clone()?.try_into().ok()?,
-            node.engine.clone()?.try_into().ok()?,
-        ))
-    };
-    let constraints = &spec.task.placement.constraints;
-    constraints.is_empty()
-        || parts().is_some_and(|(id, node, engine)| {
-            constraints.iter().all(|it| it.matches_parts(id, &node, &engine))
-        })
 }

@@ -17,9 +17,6 @@ use crate::deploy::seed_volumes::{self, Volumes};
 use crate::failure::{Failure, Result};
 use crate::task_stream::copy::VolumeImport;
 
-/// The files with which Git keeps an otherwise empty directory.
-const PLACEHOLDER_FILES: [&str; 3] = [".gitkeep", ".keep", ".gitignore"];
-
 pub struct DataCopy {
     source: String,
     /// The source's volume for each volume of the preview that gets a copy.
@@ -48,8 +45,7 @@ impl DataCopy {
         spec: &v1::StackSpec,
         volumes: &Volumes,
     ) -> Result<Self> {
-        let services = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
-        let mut originals: Vec<_> = services.into_iter().filter_map(|service| service.spec).collect();
+        let mut originals: Vec<_> = client.list_service_specs().await?;
         originals.retain(|spec| spec.labels.get(Stack::LABEL).is_some_and(|owner| owner == source));
         let mut pairs = BTreeMap::new();
         for (name, volume) in &stack.volumes {
@@ -140,10 +136,10 @@ fn counterpart<'a>(
     let mounted = preview.services.iter().find_map(|service| {
         let key = service.name.strip_prefix(&preview.name);
         let original = originals.iter().find(|it| it.name.strip_prefix(source) == key)?;
-        let (own, _) = volume_mounts(service).find(|(_, name)| *name == volume)?;
+        let (own, _) = service.volume_mounts().find(|(_, name)| *name == volume)?;
         let is_alike =
             |mount: &v1::Mount| mount.target == own.target && mount.volume_subpath == own.volume_subpath;
-        volume_mounts(original).find(|(mount, _)| is_alike(mount)).map(|(_, name)| name)
+        original.volume_mounts().find(|(mount, _)| is_alike(mount)).map(|(_, name)| name)
     });
     match mounted {
         Some(name) => volumes.get(name).map(Some).ok_or_else(|| {
@@ -158,14 +154,6 @@ fn counterpart<'a>(
     }
 }
 
-fn volume_mounts(spec: &v1::ServiceSpec) -> impl Iterator<Item = (&v1::Mount, &str)> {
-    let mounts = spec.task.iter().flat_map(|task| &task.container).flat_map(|container| &container.mounts);
-    mounts.filter_map(|mount| match &mount.kind {
-        Some(v1::mount::Kind::VolumeName(name)) if !name.is_empty() => Some((mount, name.as_str())),
-        _ => None,
-    })
-}
-
 fn is_backed_by(volume: Option<&v1::Volume>, path: &str) -> bool {
     volume.and_then(|volume| volume.directory.as_ref()).is_some_and(|directory| directory.path == path)
 }
@@ -173,9 +161,7 @@ fn is_backed_by(volume: Option<&v1::Volume>, path: &str) -> bool {
 /// Whether a project path has content, e.g. the branch's source code, which the other stack's data must not replace.
 fn has_files(path: &Path) -> bool {
     match fs::read_dir(path) {
-        Ok(entries) => {
-            entries.flatten().any(|it| PLACEHOLDER_FILES.iter().all(|name| it.file_name() != *name))
-        }
+        Ok(entries) => entries.flatten().any(|it| !seed_volumes::is_placeholder(&it.path())),
         Err(_) => fs::metadata(path).is_ok_and(|file| file.len() > 0),
     }
 }

@@ -31,7 +31,7 @@ pub async fn report_serving(
         return Ok(());
     }
     for service in services {
-        let service_name = short_name(name, service.spec.as_ref().map_or("", |spec| &spec.name));
+        let service_name = short_name(name, service.name());
         for route in crate::routes::from_service(service) {
             eprintln!("{service_name}  {}", urls.describe(&route));
         }

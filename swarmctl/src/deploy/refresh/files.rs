@@ -172,7 +172,7 @@ async fn check_copies_unmodified(
         // The task may have exited by now.
         let Ok(content) = copy::read_file(client, &task.id, target, MAX_FILE_BYTES).await else { continue };
         if !accepted.iter().any(|accepted| **accepted == content) {
-            let name = format!("{}.{}", task.service_name, task.slot);
+            let name = task.name();
             return Err(Failure::failed(format!("cannot copy {path} to {target} in {name}"))
                 .cause("the file changed both locally and in the container")
                 .hint(format!(
@@ -186,10 +186,10 @@ async fn check_copies_unmodified(
 
 /// Returns the tasks whose containers run and are not being stopped.
 async fn running_tasks(client: &Client, service: &str) -> Result<Vec<v1::Task>> {
-    let mut tasks = services::list_for_service(client, &services::get(client, service).await?).await?;
+    let mut tasks = client.tasks_of(&services::get(client, service).await?.id).await?;
     tasks.retain(|task| {
-        let is_waiting = task.status.as_ref().and_then(|it| it.restarts).is_some_and(|it| it.is_waiting);
-        task.desired() == v1::DesiredState::Running && services::has_container(task) && !is_waiting
+        let is_waiting = task.container_restarts().is_waiting;
+        task.desired() == v1::DesiredState::Running && task.has_container() && !is_waiting
     });
     Ok(tasks)
 }
@@ -229,7 +229,7 @@ async fn find_outdated_task(
             Err(failure) if failure.code == FailureCode::NotAllowed => return Err(failure),
             Err(failure) => failure.to_one_line(),
         };
-        return Ok(Some((format!("{}.{}", task.service_name, task.slot), cause)));
+        return Ok(Some((task.name(), cause)));
     }
     Ok(None)
 }

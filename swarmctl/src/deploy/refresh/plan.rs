@@ -10,7 +10,6 @@ use swarm_compose::cluster::{self, Content};
 use swarm_model::{FileKind, SystemFields};
 use swarm_proto::v1;
 
-use super::container_spec_of;
 use crate::client::Client;
 use crate::failure::Result;
 
@@ -40,7 +39,7 @@ impl ServicePlan {
         let mut local = local_files(project, stack, &service);
         let mut plan =
             Self { service, kept_files: Vec::new(), added_files: Vec::new(), removed_files: Vec::new() };
-        let Some(container) = container_spec_of(deployed) else { return plan };
+        let Some(container) = deployed.container() else { return plan };
         let mut unmatched = Vec::new();
         for usage in &container.files {
             let found = local.iter().position(|file| {
@@ -143,7 +142,7 @@ fn local_files(project: &Project, stack: &cluster::Stack, service: &str) -> Vec<
         return Vec::new();
     };
     let spec = v1::ServiceSpec::from(&member.spec);
-    let usages = container_spec_of(&spec).into_iter().flat_map(|container| &container.files);
+    let usages = spec.container().into_iter().flat_map(|container| &container.files);
     let local_file = |(file_use, model): (&v1::FileUse, &swarm_model::FileUse)| {
         let name = &model.file.name;
         let Content::Path(path) = &stack.files.get(&(model.file.kind, name.clone()))?.content else {

@@ -45,7 +45,7 @@ pub async fn check_task_volumes(
     volumes: &Volumes,
 ) -> Result<()> {
     let mut found = Vec::new();
-    for service in client.services().list(v1::ListServicesRequest {}).await?.into_inner().services {
+    for service in client.list_services().await? {
         found.extend(find_replacements(client, stack, volumes, &service).await?);
     }
     retain_image_volumes(client, request, &mut found).await;
@@ -76,7 +76,7 @@ async fn find_replacements(
 ) -> Result<Vec<VolumeReplacement>> {
     let Some(current) = &service.spec else { return Ok(Vec::new()) };
     let desired = stack.services.values().map(|member| &member.spec).find(|spec| spec.name == current.name);
-    let container = current.task.as_ref().and_then(|task| task.container.as_ref());
+    let container = current.container();
     let (Some(desired), Some(container)) = (desired, container) else { return Ok(Vec::new()) };
     let is_new = |name: &String| {
         let owner = stack.volumes.get(name).and_then(|volume| volume.labels.anonymous_owner());
@@ -96,14 +96,9 @@ async fn find_replacements(
     if new.is_empty() || !is_replicated || service.desired_tasks > 1 {
         return Ok(Vec::new());
     }
-    let request = v1::ListTasksRequest { service_id: service.id.clone(), node_id: String::new() };
-    let tasks = client.tasks().list(request).await?.into_inner().tasks;
+    let tasks = client.tasks_of(&service.id).await?;
     // `Starting` counts too: a task that waits for its first health check may already have written data.
-    let is_live = |task: &&v1::Task| {
-        let state = task.status.as_ref().map(v1::TaskStatus::state);
-        matches!(state, Some(v1::TaskState::Starting | v1::TaskState::Running))
-    };
-    let Some(task) = tasks.iter().find(is_live) else { return Ok(Vec::new()) };
+    let Some(task) = tasks.iter().find(|it| it.has_container()) else { return Ok(Vec::new()) };
     let replacements = new.into_iter().map(|(target, volume, image)| VolumeReplacement {
         service: desired.name.clone(),
         target: target.clone(),

@@ -15,6 +15,7 @@ use crate::client::Client;
 use crate::deploy::project;
 use crate::deploy::seed_volumes::{self, Volumes};
 use crate::failure::Result;
+use crate::older_managers::has_format;
 
 /// The anonymous volumes that services mount now: service name, then target, then volume name.
 type AnonymousMounts = BTreeMap<String, BTreeMap<String, String>>;
@@ -78,7 +79,8 @@ pub async fn dry_run(
     }
     response.warnings.extend(warnings);
     let unmounted = unmount_warnings(stack, &mounted);
-    if !unmounted.is_empty() && !supports_unmount_checks(client).await? {
+    // Newer managers detect by themselves that a deployment unmounts a volume.
+    if !unmounted.is_empty() && !has_format(client, swarm_model::Unmount::MIN_STATE_FORMAT).await? {
         response.warnings.extend(unmounted);
     }
     Ok(response)
@@ -86,8 +88,7 @@ pub async fn dry_run(
 
 async fn anonymous_mounts(client: &Client, volumes: &Volumes) -> Result<AnonymousMounts> {
     let mut mounted = AnonymousMounts::new();
-    let services = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
-    for spec in services.into_iter().filter_map(|service| service.spec) {
+    for spec in client.list_service_specs().await? {
         for mount in spec.task.into_iter().filter_map(|task| task.container).flat_map(|it| it.mounts) {
             if let Some(v1::mount::Kind::VolumeName(name)) = mount.kind
                 && volumes.get(&name).and_then(|volume| volume.labels.anonymous_owner()) == Some(&spec.name)
@@ -97,12 +98,6 @@ async fn anonymous_mounts(client: &Client, volumes: &Volumes) -> Result<Anonymou
         }
     }
     Ok(mounted)
-}
-
-/// Whether the managers are new enough to detect by themselves that a deployment unmounts a volume.
-async fn supports_unmount_checks(client: &Client) -> Result<bool> {
-    let cluster = client.clusters().get(v1::GetClusterRequest {}).await?.into_inner();
-    Ok(cluster.state_format >= Some(swarm_model::Unmount::MIN_STATE_FORMAT))
 }
 
 /// Returns a warning for each anonymous volume that this deployment unmounts, which older managers do not detect.

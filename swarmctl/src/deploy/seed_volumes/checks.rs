@@ -59,11 +59,10 @@ pub async fn check_still_uploadable(
     if new.is_empty() {
         return Ok(());
     }
-    let services = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
+    let services = client.list_services().await?;
     for (service, target, path) in new {
         let specs = services.iter().filter_map(|it| it.spec.as_ref()).filter(|spec| spec.name == *service);
-        let mut mounts =
-            specs.filter_map(|spec| spec.task.as_ref()?.container.as_ref()).flat_map(|it| &it.mounts);
+        let mut mounts = specs.filter_map(v1::ServiceSpec::container).flat_map(|it| &it.mounts);
         let is_content = |it: &v1::Mount| it.read_only && matches!(it.kind, Some(v1::mount::Kind::Tmpfs(_)));
         if mounts.any(|mount| mount.target == *target && is_content(mount))
             && let Some(reason) = local_files::implicit_data_reason(&path)

@@ -115,3 +115,11 @@ fn pack(directory: &Path, files: &[(PathBuf, PathBuf)]) -> io::Result<Vec<u8>> {
     }
     archive.into_inner()
 }
+
+pub async fn copy_edits(client: &Client, edits: Vec<PendingEdits>, quiet: bool) -> Result<()> {
+    for edits in edits {
+        edits.summary().filter(|_| !quiet).into_iter().for_each(|line| eprintln!("{line}"));
+        edits.apply(client).await?;
+    }
+    Ok(())
+}

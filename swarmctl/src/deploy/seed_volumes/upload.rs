@@ -121,17 +121,11 @@ fn content_labels(
 /// Returns the volumes that are mounted together with `volume`, transitively, and their services' constraints.
 fn co_mounted_volumes<'a>(spec: &'a v1::StackSpec, volume: &'a str) -> (BTreeSet<&'a str>, Vec<String>) {
     let (mut volumes, mut constraints) = (BTreeSet::from([volume]), BTreeSet::new());
-    let tasks = || spec.services.iter().filter_map(|service| service.task.as_ref());
+    let tasks = || spec.services.iter().filter_map(|service| Some((service, service.task.as_ref()?)));
     loop {
         let before = volumes.len();
-        for task in tasks() {
-            let mounts = task.container.iter().flat_map(|container| &container.mounts);
-            let mounted: Vec<&str> = mounts
-                .filter_map(|mount| match &mount.kind {
-                    Some(v1::mount::Kind::VolumeName(name)) if !name.is_empty() => Some(name.as_str()),
-                    _ => None,
-                })
-                .collect();
+        for (service, task) in tasks() {
+            let mounted: Vec<&str> = service.volume_mounts().map(|(_, name)| name).collect();
             if mounted.iter().any(|name| volumes.contains(name)) {
                 volumes.extend(mounted);
                 // A sidecar runs on its primary's node, so the primary's constraints apply too.

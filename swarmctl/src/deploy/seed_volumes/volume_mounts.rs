@@ -6,7 +6,6 @@ use swarm_proto::v1;
 
 use crate::client::Client;
 use crate::failure::Result;
-use crate::services;
 
 pub struct VolumeMount {
     pub target: String,
@@ -43,17 +42,17 @@ pub fn are_idle(mounts: &[VolumeMount]) -> bool {
 pub async fn list(client: &Client, volume: &v1::Volume) -> Result<Vec<VolumeMount>> {
     let kind = Some(v1::mount::Kind::VolumeName(volume.name.clone()));
     let mut mounts = Vec::new();
-    for service in client.services().list(v1::ListServicesRequest {}).await?.into_inner().services {
+    for service in client.list_services().await? {
         let Some(spec) = &service.spec else { continue };
-        let Some(container) = spec.task.as_ref().and_then(|task| task.container.as_ref()) else { continue };
+        let Some(container) = spec.container() else { continue };
         for mount in container.mounts.iter().filter(|mount| mount.kind == kind) {
-            let tasks = services::list_for_service(client, &service).await?;
+            let tasks = client.tasks_of(&service.id).await?;
             let is_idle =
-                (spec.stopped || service.desired_tasks == 0) && !tasks.iter().any(services::has_container);
+                (spec.stopped || service.desired_tasks == 0) && !tasks.iter().any(v1::Task::has_container);
             let is_writer = |task: &v1::Task| {
                 !mount.read_only
                     && task.revision == service.revision
-                    && task.status.as_ref().is_some_and(|status| status.state() == v1::TaskState::Running)
+                    && task.state() == v1::TaskState::Running
             };
             let targets = container.mounts.iter().map(|other| &other.target);
             let targets = targets.chain(container.files.iter().map(|file| &file.target));

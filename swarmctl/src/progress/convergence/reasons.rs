@@ -7,7 +7,7 @@ use swarm_proto::{legacy, v1};
 use super::ServiceProgress;
 use crate::progress::readiness;
 use crate::progress::task_status::{
-    has_completed, has_failed, reason, restarts, state, state_name, unhealthy_reason,
+    has_completed, has_failed, reason, restarts, state_name, unhealthy_reason,
 };
 
 /// The number of consecutive failures after which a slot counts as crash-looping.
@@ -53,7 +53,7 @@ impl ServiceProgress {
             // Do not give up while a replacement is starting, because the command may work on its node.
             let is_unstartable = last.status.as_ref().is_some_and(|status| status.is_unstartable)
                 && last.revision == self.service.revision
-                && state(task) != v1::TaskState::Starting;
+                && task.state() != v1::TaskState::Starting;
             (is_looping || is_permanent || is_unstartable).then(|| {
                 format!("{}.{} terminated {times}, last reason: {cause}", task.service_name, task.slot)
             })
@@ -69,7 +69,7 @@ impl ServiceProgress {
     pub fn unhealthy_task(&self) -> Option<String> {
         // Tasks of earlier revisions are ignored, because the update is about to replace them.
         let current = self.tasks.values().filter(|task| task.revision == self.service.revision);
-        current.filter(|task| state(task) == v1::TaskState::Starting).find_map(unhealthy_reason)
+        current.filter(|task| task.state() == v1::TaskState::Starting).find_map(unhealthy_reason)
     }
 
     /// Describes a running task that does not listen on a required port by the readiness deadline.
@@ -84,7 +84,7 @@ impl ServiceProgress {
             self.slots().into_iter().filter(|slot| slot.is_none_or(|task| !self.is_settled(task))).peekable();
         let waits = missing.peek().is_some()
             && missing.all(|slot| {
-                slot.is_some_and(|task| state(task) == v1::TaskState::Pending && !reason(task).is_empty())
+                slot.is_some_and(|task| task.state() == v1::TaskState::Pending && !reason(task).is_empty())
             });
         (waits && now.duration_since(self.changed_at) >= STUCK_AFTER).then(|| self.stall_reason()).flatten()
     }
@@ -97,11 +97,11 @@ impl ServiceProgress {
         }
         // The old version is meant to keep running during a canary's steps.
         let is_kept =
-            |task: &v1::Task| self.canary_message().is_some() && state(task) == v1::TaskState::Running;
+            |task: &v1::Task| self.canary_message().is_some() && task.state() == v1::TaskState::Running;
         let task =
             self.slots().into_iter().flatten().find(|task| !self.is_settled(task) && !is_kept(task))?;
-        let task_name = format!("{}.{}", task.service_name, task.slot);
-        Some(match (state(task), reason(task)) {
+        let task_name = task.name();
+        Some(match (task.state(), reason(task)) {
             (v1::TaskState::Running, _) => {
                 // The update may be waiting for another service.
                 let status_reason = legacy::status_reasons(&self.service).find(|(kind, _)| {
@@ -138,6 +138,6 @@ impl ServiceProgress {
         let on = on.map(|node| format!(" on {node}")).unwrap_or_default();
         let reason = Some(reason(task)).filter(|reason| !reason.is_empty());
         let reason = reason.map(|reason| format!(": {reason}")).unwrap_or_default();
-        format!("{}{on}{reason}", state_name(state(task)))
+        format!("{}{on}{reason}", state_name(task.state()))
     }
 }

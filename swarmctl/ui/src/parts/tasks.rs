@@ -21,7 +21,7 @@ pub fn task_table(ctx: &RenderContext<'_>, stack: &str, tasks: &[v1::Task]) -> M
 }
 
 fn render_task_row(look: &RenderContext<'_>, stack: &str, task: &v1::Task) -> Markup {
-    let name = format!("{}.{}", task.service_name, task.slot);
+    let name = task.name();
     let status = task.status.clone().unwrap_or_default();
     let is_running = status.state() == TaskState::Running;
     html! {

@@ -10,10 +10,9 @@ use swarm_proto::v1::{self, ManagerStatus, NodeAvailability, OnNodeLoss};
 
 use crate::cli::RebootPolicy;
 use crate::commands::doctor::hostname;
-use crate::commands::node_drain::{RESTORE_LABEL, format_names, is_live, tasks_with_data};
+use crate::commands::node_drain::{RESTORE_LABEL, format_names, tasks_with_data};
 use crate::commands::provision::health::non_voter_reason;
 use crate::flags::Mode;
-use crate::services::has_container;
 
 /// The cluster at one time.
 #[derive(Debug, Default)]
@@ -88,10 +87,10 @@ impl Snapshot {
     /// Returns the names of the selected tasks that run or are about to run.
     fn live_tasks(&self, is_selected: impl Fn(&v1::Service, &v1::Task) -> bool) -> Vec<String> {
         let services: BTreeMap<&String, &v1::Service> = self.services.iter().map(|it| (&it.id, it)).collect();
-        let live = self.tasks.iter().filter(|task| is_live(task));
+        let live = self.tasks.iter().filter(|task| task.is_live());
         let selected =
             live.filter(|task| services.get(&task.service_id).is_some_and(|it| is_selected(it, task)));
-        selected.map(|task| format!("{}.{}", task.service_name, task.slot)).collect()
+        selected.map(|task| task.name()).collect()
     }
 
     /// Returns the other nodes that accept new tasks.
@@ -147,15 +146,15 @@ impl Snapshot {
     /// Returns the tasks that still run on a draining node: those that are moving, and those whose service has a task
     /// that no node accepts. A sidecar follows its primary task and is left out.
     pub fn remaining_tasks(&self, id: &str) -> (Vec<String>, Vec<String>) {
-        let unplaced = self.tasks.iter().filter(|task| is_live(task) && task.node_id.is_empty());
+        let unplaced = self.tasks.iter().filter(|task| task.is_live() && task.node_id.is_empty());
         let blocked: BTreeSet<&str> = unplaced.map(|task| task.service_id.as_str()).collect();
         let (mut moving, mut immovable) = (Vec::new(), Vec::new());
         for task in
-            self.tasks.iter().filter(|it| it.node_id == id && has_container(it) && it.network_of.is_empty())
+            self.tasks.iter().filter(|it| it.node_id == id && it.has_container() && it.network_of.is_empty())
         {
-            let is_immovable = is_live(task) && blocked.contains(task.service_id.as_str());
+            let is_immovable = task.is_live() && blocked.contains(task.service_id.as_str());
             let names = if is_immovable { &mut immovable } else { &mut moving };
-            names.push(format!("{}.{}", task.service_name, task.slot));
+            names.push(task.name());
         }
         (moving, immovable)
     }
@@ -264,18 +263,7 @@ fn is_global(service: &v1::Service) -> bool {
 }
 
 fn satisfies(node: &v1::Node, constraints: &[String]) -> bool {
-    let parts = || {
-        Some((
-            node.id.parse().ok()?,
-            node.spec.clone()?.try_into().ok()?,
-            node.engine.clone()?.try_into().ok()?,
-        ))
-    };
-    parts().is_some_and(|(id, spec, engine)| {
-        constraints
-            .iter()
-            .all(|text| Constraint::parse(text).is_ok_and(|it| it.matches_parts(id, &spec, &engine)))
-    })
+    constraints.iter().all(|text| Constraint::parse(text).is_ok_and(|it| node.satisfies(&it)))
 }
 
 fn is_manager(node: &v1::Node) -> bool {

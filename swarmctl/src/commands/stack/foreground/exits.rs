@@ -6,7 +6,6 @@ use swarm_proto::v1::dependency::Condition;
 use swarm_proto::v1::{self, TaskState};
 
 use crate::progress::unhealthy_reason;
-use crate::services::has_ended;
 
 /// The exit of a container that was not stopped deliberately.
 #[derive(Debug, Clone)]
@@ -36,7 +35,7 @@ pub struct ForegroundRun {
 
 impl ForegroundRun {
     pub fn exited_earlier(&self, task: &v1::Task) -> bool {
-        self.earlier_tasks.get(&task.id).is_some_and(has_ended)
+        self.earlier_tasks.get(&task.id).is_some_and(v1::Task::has_ended)
     }
 
     /// Returns the reason to stop the services, or `None` if they should keep running.
@@ -50,7 +49,7 @@ impl ForegroundRun {
             return Some(StopReason::ContainerExit(exit.clone()));
         }
         let has_exited = |spec: &v1::ServiceSpec| exits.iter().any(|exit| exit.service == spec.name);
-        if self.specs.iter().all(has_exited) && tasks.iter().all(has_ended) {
+        if self.specs.iter().all(has_exited) && tasks.iter().all(v1::Task::has_ended) {
             return Some(StopReason::AllCompleted);
         }
         let waiting = self.specs.iter().filter(|spec| !self.has_started(spec, tasks));
@@ -65,8 +64,7 @@ impl ForegroundRun {
     pub fn has_started(&self, spec: &v1::ServiceSpec, tasks: &[v1::Task]) -> bool {
         let mut service_tasks =
             tasks.iter().filter(|task| task.service_name == spec.name && !self.exited_earlier(task));
-        service_tasks
-            .any(|task| task.status.as_ref().is_some_and(|status| status.state() >= TaskState::Starting))
+        service_tasks.any(|task| task.state() >= TaskState::Starting)
     }
 
     /// Returns the exit code of the `--exit-code-from` service, or `None` if it never ran or the flag is not set.
@@ -88,13 +86,12 @@ impl ForegroundRun {
 
     fn container_exit(&self, task: &v1::Task) -> Option<ContainerExit> {
         let status = task.status.as_ref().filter(|_| !self.exited_earlier(task))?;
-        let restarts = |task: &v1::Task| task.status.as_ref().and_then(|it| it.restarts).unwrap_or_default();
-        let has_restarted =
-            restarts(task).count > self.earlier_tasks.get(&task.id).map_or(0, |it| restarts(it).count);
+        let has_restarted = task.container_restarts().count
+            > self.earlier_tasks.get(&task.id).map_or(0, |it| it.container_restarts().count);
         let code = match status.state() {
             TaskState::Complete => Ok(status.exit_code.unwrap_or(0)),
             TaskState::Failed | TaskState::Rejected => status.exit_code.ok_or_else(|| status.error.clone()),
-            _ if has_restarted => Ok(restarts(task).last_exit_code?),
+            _ if has_restarted => Ok(task.container_restarts().last_exit_code?),
             _ => return None,
         };
         Some(ContainerExit { service: task.service_name.clone(), slot: task.slot, code })

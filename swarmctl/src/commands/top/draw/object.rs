@@ -4,7 +4,7 @@ use swarm_docker::to_docker::{familiar_name, split_tag};
 use swarm_proto::v1;
 
 use super::super::rows::{BOLD, Block, DIM, ERROR, IN_PROGRESS, PLAIN, Row, width, wrap_text};
-use super::super::state::{Selection, TopState, task_name};
+use super::super::state::{Selection, TopState};
 use super::formatting::{short_time, slot_bar, slot_symbol, strip_stack_prefix, time_of_day};
 use super::{SPACIOUS_HEIGHT, node_usage, problems};
 use crate::progress::task_state;
@@ -181,7 +181,7 @@ fn task_rows(state: &TopState, subject: &v1::Subject) -> Vec<Row> {
     let tasks = newest_tasks(state);
     let service = state.service(&subject.id);
     let stack = service.map_or("", |service| &service.stack);
-    let name = |task: &v1::Task| strip_stack_prefix(&task_name(task), stack).to_owned();
+    let name = |task: &v1::Task| strip_stack_prefix(&task.name(), stack).to_owned();
     let widest = |min: usize, max: usize, part: &dyn Fn(&v1::Task) -> String| {
         tasks.iter().map(|task| width(&part(task))).max().unwrap_or(0).clamp(min, max)
     };
@@ -190,7 +190,7 @@ fn task_rows(state: &TopState, subject: &v1::Subject) -> Vec<Row> {
     let (since_at, node_at) = (state_at + 10, state_at + 21);
     let error_at = node_at + widest(6, 16, &|task| task.node_hostname.clone()) + 2;
     let row = |task: &&v1::Task| {
-        let selection = Selection::Task(task_name(task));
+        let selection = Selection::Task(task.name());
         let is_selected = state.selection().as_ref() == Some(&selection);
         let status = task.status.clone().unwrap_or_default();
         let of_service = service.and_then(|service| {
