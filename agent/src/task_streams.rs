@@ -8,6 +8,7 @@ mod backup;
 mod backup_groups;
 mod build;
 mod files;
+mod hold;
 mod host_paths;
 mod import;
 mod port_forward;
@@ -121,7 +122,7 @@ impl StreamContext {
         let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
         let (outbound, messages) = mpsc::channel(QUEUE_CAPACITY);
         send_message(&outbound, TaskReply::StreamId(call.stream_id.clone())).await;
-        let mut client = TaskStreamsClient::new(channel);
+        let mut client = TaskStreamsClient::new(channel.clone());
         let mut inbound = client.answer(ReceiverStream::new(messages)).await?.into_inner();
         let Some(wire::ToTask { message: Some(TaskRequest::Begin(begin)) }) = inbound.message().await? else {
             return Err(Status::invalid_argument(NO_REQUEST_MESSAGE));
@@ -132,12 +133,17 @@ impl StreamContext {
         }
         let Some(task) = call.task else {
             let (executor, rules) = (Arc::clone(&self.executor), call.rules.unwrap_or_default());
-            let data = import::DataAccess { executor, source: call.source, rules };
+            let hold = hold::HoldReporter::new(rules.hold.clone(), channel);
+            let data = import::DataAccess { executor, source: call.source, rules, hold: hold.clone() };
             return match begin.what {
                 Some(What::ExportVolume(request)) => volume::export(self, request, data.source, halves).await,
-                Some(What::ImportVolume(request)) => import::import(self, request, data, halves).await,
+                Some(What::ImportVolume(request)) => {
+                    hold.renew_during(import::import(self, request, data, halves)).await
+                }
                 Some(What::ListTrash(request)) => import::list_trash(request, data, halves).await,
-                Some(What::RestoreVolume(request)) => backup::restore(self, request, data, halves).await,
+                Some(What::RestoreVolume(request)) => {
+                    hold.renew_during(backup::restore(self, request, data, halves)).await
+                }
                 Some(What::ComparePaths(request)) => host_paths::compare_paths(request, halves).await,
                 Some(What::CopyVolumeToHost(request)) => {
                     host_paths::copy_volume(self, request, data, halves).await

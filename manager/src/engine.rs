@@ -18,13 +18,14 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use swarm_manager_core::api::{AnyResponse, ApiError, Command, LocalManagerState, Query, Request};
+use swarm_manager_core::background::{WorkId, WorkOrder, WorkResult};
 use swarm_manager_core::interface::{
     CloseReason, Config, CpuUse, Event, Leadership, Operators, Publication, RaftMember, RecoveredState,
     RemovedNodes, StateCapture,
 };
 use swarm_manager_core::{ManagerCore, StartError};
 use swarm_model::{Autolock, EventId, Machine, ManagerMessage, NodeId, Principal, Registration, ServiceId};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, broadcast, oneshot, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, broadcast, mpsc, oneshot, watch};
 
 use crate::checkpoint::{CheckpointError, CheckpointStore};
 use crate::keys::DataKey;
@@ -107,6 +108,8 @@ struct EngineInner {
     autolock: watch::Receiver<Option<Autolock>>,
     operators: watch::Receiver<Operators>,
     last_audit_event: watch::Receiver<Option<EventId>>,
+    /// The core limits the running work, and thus this queue.
+    work_orders: Mutex<Option<mpsc::UnboundedReceiver<WorkOrder>>>,
     has_failed: watch::Receiver<bool>,
     disk_space: DiskSpaceMonitor,
     /// When this manager last transferred leadership because it was low on disk space.
@@ -141,21 +144,7 @@ impl Engine {
         raft_sender: RaftSender,
         wrap: impl FnOnce(SegmentLog) -> Box<dyn LogStore>,
     ) -> Result<Self, EngineError> {
-        let (log_path, state_path) = (directory.join("log"), directory.join("state"));
-        if disk_space::is_too_full_to_start(directory) {
-            SegmentLog::release_reserve(&log_path)
-                .map_err(|source| EngineError::Log { path: log_path.clone(), source })?;
-        }
-        let (store, checkpoint) = CheckpointStore::open(&state_path, key)
-            .map_err(|source| EngineError::Checkpoint { path: state_path, source })?;
-        let has_failed = |source| EngineError::Log { path: log_path.clone(), source };
-        if checkpoint.is_some() && !SegmentLog::exists(&log_path).map_err(has_failed)? {
-            return Err(EngineError::LogMissing { path: log_path });
-        }
-        let (mut log, mut stored) = SegmentLog::open(&log_path, key).map_err(has_failed)?;
-        log_writer::finish_snapshot_install(&mut log, &mut stored, checkpoint.as_ref())
-            .map_err(has_failed)?;
-        let recovered = RecoveredState { checkpoint, hard_state: stored.hard_state, entries: stored.entries };
+        let (log, store, recovered) = open_disk(directory, key)?;
         let clock = Clock::start(recovered.latest_timestamp());
 
         let inbox = Inbox::default();
@@ -166,6 +155,7 @@ impl Engine {
         let (autolock_tx, autolock) = watch::channel(None);
         let (operators_tx, operators) = watch::channel(Operators::default());
         let (audit_event_tx, last_audit_event) = watch::channel(None);
+        let (work_tx, work_orders) = mpsc::unbounded_channel();
         let (failed_tx, has_failed) = watch::channel(false);
         let failed_tx = Arc::new(failed_tx);
         let (disk, mut threads) = DiskWriters::start(wrap(log), store, inbox.clone(), Arc::clone(&failed_tx))
@@ -186,6 +176,7 @@ impl Engine {
             operators_tx,
             audit_event_tx,
             failed_tx,
+            work_tx,
         };
         let events = inbox.clone();
         let core_thread = std::thread::Builder::new()
@@ -207,6 +198,7 @@ impl Engine {
             operators,
             last_audit_event,
             has_failed,
+            work_orders: Mutex::new(Some(work_orders)),
             disk_space: DiskSpaceMonitor::new(directory),
             last_transfer: tokio::sync::Mutex::default(),
             clock,
@@ -419,6 +411,15 @@ impl Engine {
     fn enqueue(&self, item: InboxItem) -> Result<(), ApiError> {
         self.0.inbox.enqueue(item).map_err(|_| stopped_error())
     }
+
+    /// Returns `None` after the first call.
+    pub fn take_work_orders(&self) -> Option<mpsc::UnboundedReceiver<WorkOrder>> {
+        self.0.work_orders.lock().ok()?.take()
+    }
+
+    pub fn finish_work(&self, id: WorkId, result: WorkResult) {
+        let _ = self.enqueue(InboxItem::Event(Event::WorkFinished { id, result }, None));
+    }
 }
 
 fn stopped_error() -> ApiError {
@@ -429,3 +430,24 @@ fn stopped_error() -> ApiError {
 mod power_cut_tests;
 #[cfg(test)]
 pub(crate) mod tests;
+
+fn open_disk(
+    directory: &Path,
+    key: &DataKey,
+) -> Result<(SegmentLog, CheckpointStore, RecoveredState), EngineError> {
+    let (log_path, state_path) = (directory.join("log"), directory.join("state"));
+    if disk_space::is_too_full_to_start(directory) {
+        SegmentLog::release_reserve(&log_path)
+            .map_err(|source| EngineError::Log { path: log_path.clone(), source })?;
+    }
+    let (store, checkpoint) = CheckpointStore::open(&state_path, key)
+        .map_err(|source| EngineError::Checkpoint { path: state_path, source })?;
+    let has_failed = |source| EngineError::Log { path: log_path.clone(), source };
+    if checkpoint.is_some() && !SegmentLog::exists(&log_path).map_err(has_failed)? {
+        return Err(EngineError::LogMissing { path: log_path });
+    }
+    let (mut log, mut stored) = SegmentLog::open(&log_path, key).map_err(has_failed)?;
+    log_writer::finish_snapshot_install(&mut log, &mut stored, checkpoint.as_ref()).map_err(has_failed)?;
+    let recovered = RecoveredState { checkpoint, hard_state: stored.hard_state, entries: stored.entries };
+    Ok((log, store, recovered))
+}

@@ -36,7 +36,7 @@ use swarm_image::{
 };
 use swarm_manager_core::api::{ApiError, GetImageUse, PutImage, RemoveImage};
 use swarm_model::{Image, Principal, Timestamp};
-use tokio::sync::{Mutex, Notify, RwLock, Semaphore};
+use tokio::sync::{Mutex, RwLock, Semaphore};
 
 use crate::engine::Engine;
 use crate::raft_transport::Peers;
@@ -101,7 +101,6 @@ struct ImagesInner {
     deployment_lock: RwLock<()>,
     /// The names that are built for a deployment that has not started yet, with the start of their builds.
     reserved_names: Mutex<BTreeMap<String, Instant>>,
-    name_written: Notify,
     peer_tracker: std::sync::Mutex<PeerTracker>,
     /// For recently requested layers, the list of their separately compressed parts (frames), newest last.
     frame_cache: Mutex<Vec<(Digest, Bytes)>>,
@@ -129,7 +128,6 @@ impl Images {
                 gc_run_lock: Mutex::new(()),
                 deployment_lock: RwLock::default(),
                 reserved_names: Mutex::default(),
-                name_written: Notify::new(),
                 peer_tracker: std::sync::Mutex::default(),
                 frame_cache: Mutex::default(),
                 config_cache: std::sync::Mutex::default(),
@@ -328,7 +326,6 @@ impl Images {
             image.name.clone_from(&placeholder);
         }
         let named = self.0.engine.command(by.clone(), PutImage(image)).await?;
-        self.0.name_written.notify_one();
         if existing.iter().any(|other| other.name == placeholder) {
             // Services that use the placeholder keep running the image, because their specs have its digest.
             match self.0.engine.command(by, RemoveImage { name: placeholder, force: true }).await {
@@ -379,11 +376,6 @@ impl Images {
         }
         known.push((blob, frames.clone()));
         Some(frames)
-    }
-
-    /// Waits until an image name is written or updated. Supports only one waiter at a time.
-    pub async fn wait_for_name_change(&self) {
-        self.0.name_written.notified().await;
     }
 }
 

@@ -12,8 +12,8 @@ mod operations;
 mod peer_probe;
 
 mod authority;
+mod background;
 mod images;
-mod leader_terms;
 mod oidc;
 mod raft_transport;
 mod task_logs;

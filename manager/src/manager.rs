@@ -238,11 +238,8 @@ impl Manager {
             spawn(addresses::replicate_addresses(engine.clone(), peers.clone())),
             spawn(operations.usage.clone().record_history(engine.clock())),
             spawn(operations.traffic.clone().record_history(engine.clone())),
-            spawn(crate::alerts::run(engine.clone())),
-            spawn(crate::certificates::run(engine.clone())),
+            spawn(crate::background::run(operations.clone())),
             spawn(peers.sync_with_engine(engine, losses)),
-            spawn(operations.clone().run_backup_scheduler()),
-            spawn(operations.clone().follow_tags()),
         ];
         info!(node.id = %identity.node, address = %listen_address, "the manager is up");
         let server_task = std::sync::Mutex::new(Some(server_task));

@@ -6,7 +6,7 @@ mod choose_builder;
 mod cluster;
 mod docker_socket;
 mod events;
-mod follow_tags;
+
 mod images;
 pub mod permissions;
 mod services;

@@ -14,8 +14,7 @@ const WINDOW_CHUNKS: usize = 16;
 /// The capacity of one direction's queue: its chunks, the acknowledgements for the other direction, and a few control
 /// messages. The queue fills up only if the peer violates the window.
 pub const QUEUE_CAPACITY: usize = 4 * WINDOW_CHUNKS;
-/// The largest number of volumes that are backed up at one instant.
-pub const MAX_BACKUP_GROUP: usize = 32;
+pub const MAX_BACKUP_GROUP: usize = swarm_model::BackupSchedule::MAX_GROUP;
 
 /// The sender's flow-control window for one direction. Clones share the window.
 #[derive(Debug, Clone)]

@@ -76,6 +76,9 @@ pub struct Route {
     /// Whether a request can wake the service. It has no backends while it is asleep.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub can_sleep: bool,
+    /// Whether the service gets no backend until an operator acts, so that requests do not wait for one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_off: bool,
     /// Whether the requests stay out of the access log.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unlogged: bool,

@@ -36,6 +36,7 @@ pub struct DataAccess {
     pub executor: Arc<dyn Executor>,
     pub source: Option<HostSource>,
     pub rules: Box<DataRules>,
+    pub hold: super::hold::HoldReporter,
 }
 
 impl DataAccess {
@@ -93,10 +94,15 @@ impl DataAccess {
             Err(io::Error::other(format!("volume {name} {rejection}")))
         };
         check_unused(&target)?;
-        store.replace(request, content, |now| {
+        let old_data = store.replace(request, content, |now| {
             let guard = request.mirror.is_none().then(|| lock.block_starts()).transpose()?;
-            check_unused(now).map(|()| guard)
-        })
+            check_unused(now)?;
+            self.hold.report_blocking(wire::HoldEvent::Replacing, name).map(|()| guard)
+        })?;
+        if let Err(error) = self.hold.report_blocking(wire::HoldEvent::Replaced, name) {
+            tracing::warn!(volume = name, %error, "cannot report that a volume was replaced");
+        }
+        Ok(old_data)
     }
 
     fn list_trash(&self, request: &wire::ListTrash) -> io::Result<Vec<wire::TrashEntry>> {

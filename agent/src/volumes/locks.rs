@@ -16,6 +16,8 @@ struct LockState {
     /// The number of containers that are about to mount each volume.
     starting_counts: BTreeMap<String, usize>,
     swapping_volumes: BTreeSet<String>,
+    /// The locked volumes with which a container has started. It may have written data, even if it has exited again.
+    used_volumes: BTreeSet<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,15 +59,19 @@ impl VolumeLocks {
         swap_done
             .wait_while(&mut state, |state| volumes.iter().any(|it| state.swapping_volumes.contains(it)));
         volumes.iter().for_each(|volume| *state.starting_counts.entry(volume.clone()).or_default() += 1);
+        let locked: Vec<_> =
+            volumes.iter().filter(|it| state.exclusive_locks.contains_key(*it)).cloned().collect();
+        state.used_volumes.extend(locked);
         StartGuard { locks: self.clone(), volumes }
     }
 }
 
 impl VolumeLock {
-    /// Delays the start of containers with the volume. Fails with a message for operators if one is already starting.
+    /// Delays the start of containers with the volume. Fails with a message for operators if one has started
+    /// since the volume was locked.
     pub fn block_starts(&self) -> io::Result<SwapGuard<'_>> {
         let mut state = self.locks.0.0.lock();
-        if state.starting_counts.contains_key(&self.volume) {
+        if state.starting_counts.contains_key(&self.volume) || state.used_volumes.contains(&self.volume) {
             return Err(io::Error::other(format!(
                 "volume {} is in use by a starting task: nothing was changed",
                 self.volume
@@ -89,7 +95,9 @@ impl Drop for SwapGuard<'_> {
 
 impl Drop for VolumeLock {
     fn drop(&mut self) {
-        self.locks.0.0.lock().exclusive_locks.remove(&self.volume);
+        let mut state = self.locks.0.0.lock();
+        state.exclusive_locks.remove(&self.volume);
+        state.used_volumes.remove(&self.volume);
     }
 }
 

@@ -27,6 +27,7 @@ pub fn service(service: &v1::Service, profile: v1::PrivilegeProfile) -> Value {
         .set("Revision", service.revision)
         .set("Revisions", &service.revisions)
         .set("Asleep", service.asleep)
+        .set("Lifecycle", format!("{:?}", service.current_lifecycle()))
         .set("Remarks", &service.remarks)
         .set("OnNodeLoss", node_loss_policy_name(service.on_node_loss()))
         .set_list("Data", service.data.iter().map(data_owner))

@@ -2,23 +2,22 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::http::StatusCode;
 use bollard_stubs::models as docker;
 use swarm_model::Id;
 use swarm_proto::v1;
 
-use super::lifecycle::{OUTPUT_READ_TIMEOUT, edit_service};
+use super::lifecycle::edit_service;
 use super::{anonymous_volumes, storage};
 use crate::call::ApiCall;
 use crate::cluster::Cluster;
-use crate::container::{Container, ContainerState};
+use crate::container::Container;
 use crate::error::{Error, Result, none_if_not_found};
 use crate::from_docker::{self, RunContext, RunRequest, Warnings, is_set, str_or_empty};
 use crate::image_defaults;
 use crate::response::created;
-use crate::to_docker::{self, now_micros};
+use crate::to_docker::{self};
 
 /// The maximum number of containers in `--link` and `--volumes-from`. Each costs several calls to the managers.
 const MAX_REFERENCED_CONTAINERS: usize = 256;
@@ -51,7 +50,6 @@ pub async fn create(call: ApiCall) -> Result {
         Draft { cluster, id: &id, name: &name, platform: call.query_text("platform"), request: &request };
     let mut warnings = Warnings::default();
     let spec = draft.spec(context, &mut warnings).await?;
-    remove_abandoned_containers(cluster).await?;
     let service = draft.create(spec, &mut warnings).await?;
     if request.needs_image()
         && let Err(error) = draft.apply_image(service, context, &mut warnings).await
@@ -173,18 +171,4 @@ pub async fn name_conflict_error(cluster: &Cluster, name: &str) -> Option<Error>
          container to be able to reuse that name.",
         other.id()
     )))
-}
-
-/// Removes exited `--rm` containers that outlived the API server process that started them.
-async fn remove_abandoned_containers(cluster: &Cluster) -> Result<()> {
-    for service in cluster.list_services().await?.into_iter().filter(crate::standalone::is_auto_removed) {
-        if let Some(container) = none_if_not_found(Container::find(cluster, &service.id).await)?
-            && container.state() == ContainerState::Exited
-            && Duration::from_micros(now_micros().saturating_sub(container.status().at)) > OUTPUT_READ_TIMEOUT
-        {
-            // Ignore errors: removing this container may need a higher role than the caller's.
-            let _ = cluster.remove_service(&service.id).await;
-        }
-    }
-    Ok(())
 }

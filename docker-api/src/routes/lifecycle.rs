@@ -31,6 +31,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long attached clients may take to read the output before `--rm` deletes it.
 pub const OUTPUT_READ_TIMEOUT: Duration = Duration::from_secs(60 * 60);
+const KEEP_INTERVAL: Duration = Duration::from_secs(4);
 const MAX_UPDATE_ATTEMPTS: u32 = 5;
 
 pub async fn edit_service(cluster: &Cluster, id: &str, change: impl Fn(&mut v1::ServiceSpec)) -> Result<()> {
@@ -134,7 +135,14 @@ async fn clean_up_after_exit(cluster: Cluster, sessions: Arc<Sessions>, before: 
             return Ok(());
         };
         if exited.is_auto_removed() {
-            let _ = timeout(OUTPUT_READ_TIMEOUT, sessions.console(id).output_reader_lock.write()).await;
+            // The leader removes the container after a delay, which each wake restarts.
+            let console = sessions.console(id);
+            let read = async {
+                while timeout(KEEP_INTERVAL, console.output_reader_lock.write()).await.is_err() {
+                    let _ = cluster.services().wake(v1::GetServiceRequest { service: id.to_owned() }).await;
+                }
+            };
+            let _ = timeout(OUTPUT_READ_TIMEOUT, read).await;
             return cluster.remove_service(id).await;
         }
         if has_restart_policy(&exited) {

@@ -34,7 +34,11 @@ pub fn service(service: &v1::Service, catalog: &Catalog) -> docker::Service {
         update_status: update.map(update_status),
         service_status: Some(docker::ServiceServiceStatus {
             running_tasks: Some(service.running_tasks.into()),
-            desired_tasks: Some(if service.asleep { 0 } else { service.desired_tasks.into() }),
+            desired_tasks: Some(if service.current_lifecycle() == swarm_model::Lifecycle::Asleep {
+                0
+            } else {
+                service.desired_tasks.into()
+            }),
             completed_tasks: service.completed_tasks.map(Into::into),
         }),
         job_status: service.completed_tasks.map(|_| docker::ServiceJobStatus {

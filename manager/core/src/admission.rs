@@ -3,6 +3,7 @@
 //! `ServiceSpec::validate` has already run the checks that need no store. The checks against the applied state are
 //! repeated when the entry is applied, because other entries may come first. The response is built only after that.
 
+pub(crate) mod access_volume;
 mod any;
 pub(crate) mod autoscale;
 pub(crate) mod backup;
@@ -14,6 +15,7 @@ mod data_rule;
 mod dependencies;
 mod docker_api;
 pub(crate) mod file;
+pub(crate) mod hold;
 mod host_access;
 mod host_sharing;
 pub(crate) mod image;

@@ -13,6 +13,7 @@ use swarm_model::{
 };
 
 use crate::api::Request;
+use crate::background::{WorkId, WorkOrder, WorkResult};
 pub use crate::observed::fleet::SessionId;
 pub use crate::observed::raft_membership::RaftMember;
 pub use crate::observed::traffic::CpuUse;
@@ -168,6 +169,10 @@ pub enum Event {
         node: NodeId,
         services: BTreeMap<ServiceId, CpuUse>,
     },
+    WorkFinished {
+        id: WorkId,
+        result: WorkResult,
+    },
 }
 
 #[derive(Debug)]
@@ -223,6 +228,8 @@ pub enum Effect {
     Stop {
         reason: String,
     },
+    /// Start or cancel background work. Send [`Event::WorkFinished`] for work that was not cancelled.
+    Work(WorkOrder),
 }
 
 /// The data of one group commit to the Raft log.

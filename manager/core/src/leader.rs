@@ -24,6 +24,7 @@ use swarm_model::{NodeId, TaskId, Timestamp};
 
 use crate::admission::PendingClaims;
 use crate::admission::autoscale::ScaleService;
+use crate::background::BackgroundWork;
 use crate::interface::{Config, Effect, SessionId};
 use crate::observed::ObservedState;
 use crate::observed::fleet::{heartbeat_interval, reconnect_grace};
@@ -61,6 +62,7 @@ pub(crate) struct Leader {
     pub shutdowns: NodeShutdowns,
     pub transitions: ClusterTransitions,
     pub autoscalers: Autoscalers,
+    pub background: BackgroundWork,
     stack_monitor: StackMonitor,
     timers: Timers,
 }
@@ -85,6 +87,7 @@ impl Leader {
             shutdowns: NodeShutdowns::default(),
             transitions: ClusterTransitions::ALL_DIRTY,
             autoscalers: Autoscalers::default(),
+            background: BackgroundWork::new(term),
             stack_monitor: StackMonitor::new(),
             timers: Timers::new(config.sweep_interval, now),
         };

@@ -12,6 +12,7 @@ mod manager_core;
 pub mod recovery;
 
 // Raft, the leader and the dispatcher, which produce the effects for the I/O layer to perform.
+pub mod background;
 mod consensus;
 mod dispatcher;
 pub mod interface;

@@ -153,6 +153,11 @@ impl ManagerCore {
             Event::MachineClaim { session, node, machine } => {
                 self.reply_to_machine_claim(session, node, &machine, effects)
             }
+            Event::WorkFinished { id, result } => {
+                self.with_leader(effects, |leader, cx| {
+                    leader.background.finish(id, result, cx.store, cx.now)
+                });
+            }
             Event::CertificateExpired { node } => self.certificate_expired(node),
             Event::CpuReported { node, services } => {
                 if let Some(leader) = &mut self.leader {
@@ -212,6 +217,7 @@ impl ManagerCore {
         self.advance_encryption();
         self.advance_state_format();
         self.advance_stacks();
+        self.schedule_background_work(effects);
         self.apply_autoscaling();
         self.propose_volume_moves();
         self.propose_plan();

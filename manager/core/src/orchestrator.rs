@@ -112,7 +112,7 @@ pub fn reconcile(
         fence::fence_lost_tasks(slot, input.service, &mut builder);
         sidecars::stop_orphaned_sidecars(slot, &mut builder);
     }
-    if input.service.is_stopped_or_asleep() {
+    if input.service.lifecycle().stops_tasks() {
         let target = TargetSpec::new(input.service, &input.global_slots, std::iter::empty());
         slots.iter_mut().for_each(|slot| stop_after_dependents(slot, &target, &mut builder));
         return builder.into_plan();

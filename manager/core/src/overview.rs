@@ -16,6 +16,7 @@ mod explain;
 mod faults;
 mod headline;
 mod identity;
+mod lifecycle;
 mod nodes;
 mod outage;
 mod problems;
@@ -169,8 +170,11 @@ impl OverviewCache {
         }
         let of_services = self.services.values().filter_map(|diagnosis| diagnosis.activity.clone());
         let of_nodes = nodes.iter().filter_map(|node| nodes::node_activity(view, node, &changes, now));
-        let activities =
-            of_services.chain(of_nodes).chain(cluster::volume_move_activities(view, now)).collect();
+        let activities = of_services
+            .chain(of_nodes)
+            .chain(cluster::volume_move_activities(view, now))
+            .chain(lifecycle::hold_activities(view))
+            .collect();
         nodes.sort_by(|a, b| {
             let key = |node: &NodeOverview| (node.view.node.engine.hostname.clone(), node.view.node.id);
             key(a).cmp(&key(b))

@@ -189,6 +189,7 @@ impl SalvagedState {
             });
         }
         self.store.cancel_volume_deletions();
+        self.store.extend_previews(now);
         self.store.mark_all_written();
         let own = self.store.node(id).filter(|node| node.spec.role == NodeRole::Manager);
         let raft_id = own.and_then(|node| node.raft_id).ok_or(SalvageError::NotAManager(id))?;

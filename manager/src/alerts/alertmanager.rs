@@ -4,7 +4,6 @@
 //! stored with the announced problem, so that any later leader can repeat and resolve the alert.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
@@ -13,7 +12,6 @@ use swarm_model::{AnnouncedProblem, ClusterId};
 
 use super::alert::{Alert, one_line, severity, title};
 
-pub const REPEAT_INTERVAL: Duration = Duration::from_mins(1);
 /// Alertmanager resolves an alert that is not repeated within this time, which outlasts two retries at the longest backoff.
 const ALERT_LIFETIME: SignedDuration = SignedDuration::from_mins(15);
 /// A test alert must outlast Alertmanager's `group_wait`, which defaults to 30 s, or no notification is sent.
@@ -38,7 +36,7 @@ fn to_labels(pairs: &[(&str, &str)]) -> Labels {
 
 pub fn format_alerts(
     cluster: ClusterId,
-    alerts: &[Alert<'_>],
+    alerts: &[Alert],
     announced: &BTreeMap<String, AnnouncedProblem>,
     now: Timestamp,
 ) -> String {
@@ -67,7 +65,7 @@ pub fn format_alerts(
             Alert::Test => {
                 let cluster = cluster.to_string();
                 let labels = [("alertname", "SwarmTest"), ("cluster", &cluster), ("severity", "warning")];
-                add(&to_labels(&labels), &alert.line(), "", TEST_LIFETIME);
+                add(&to_labels(&labels), &super::alert::line(alert), "", TEST_LIFETIME);
             }
         }
     }

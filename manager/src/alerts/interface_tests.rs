@@ -5,8 +5,8 @@ use swarm_manager_core::api::Problem;
 use swarm_model::{ClusterId, ObjectKind};
 
 use super::alert::Alert;
-use super::changes::tests::{announced_problem, problem};
 use super::json::format_json;
+use super::tests::{announced_problem, problem};
 
 const KINDS: [ObjectKind; 5] =
     [ObjectKind::Cluster, ObjectKind::Node, ObjectKind::Service, ObjectKind::Stack, ObjectKind::Volume];
@@ -21,8 +21,8 @@ fn webhook_body_is_compatible_with_releases() -> Result<(), Error> {
     }));
     let sent = announced_problem(false);
     let messages = [
-        ("firing", problems.iter().map(Alert::Firing).collect()),
-        ("resolved", vec![Alert::Resolved { id: "id", sent: &sent }]),
+        ("firing", problems.iter().map(Alert::firing).collect()),
+        ("resolved", vec![Alert::resolved("id", &sent)]),
         ("no change", vec![Alert::Recovered]),
     ];
     let mut facts = Facts::new();

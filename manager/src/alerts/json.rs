@@ -5,7 +5,7 @@ use swarm_model::ClusterId;
 
 use super::alert::{Alert, severity, title};
 
-pub fn format_json(cluster: ClusterId, alerts: &[Alert<'_>]) -> String {
+pub fn format_json(cluster: ClusterId, alerts: &[Alert]) -> String {
     let (mut firing, mut resolved) = (Vec::<Value>::new(), Vec::<Value>::new());
     for alert in alerts {
         match alert {
@@ -21,7 +21,7 @@ pub fn format_json(cluster: ClusterId, alerts: &[Alert<'_>]) -> String {
             Alert::Repeated { .. } | Alert::Recovered | Alert::Test => {}
         }
     }
-    let text = alerts.iter().map(|alert| escape(&alert.line())).collect::<Vec<_>>().join("\n");
+    let text = alerts.iter().map(|alert| escape(&super::alert::line(alert))).collect::<Vec<_>>().join("\n");
     json!({ "text": text, "cluster": cluster.to_string(), "firing": firing, "resolved": resolved })
         .to_string()
 }
@@ -36,7 +36,7 @@ mod tests {
     use swarm_manager_core::api::Problem;
 
     use super::*;
-    use crate::alerts::changes::tests::{announced_problem, problem};
+    use crate::alerts::tests::{announced_problem, problem};
 
     #[test]
     fn the_body_has_the_released_fields_and_one_escaped_line_per_change() {
@@ -55,7 +55,7 @@ mod tests {
             }],
             "resolved": [{ "id": "b", "title": "node n1: down" }],
         });
-        let alerts = [Alert::Firing(&problem), Alert::Resolved { id: "b", sent: &sent }];
+        let alerts = [Alert::firing(&problem), Alert::resolved("b", &sent)];
         assert_eq!(format_json(cluster, &alerts), expected.to_string());
     }
 }

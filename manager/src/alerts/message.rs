@@ -31,7 +31,7 @@ pub struct Message {
 
 pub fn encode(
     webhook: &Webhook,
-    alerts: &[Alert<'_>],
+    alerts: &[Alert],
     announced: &BTreeMap<String, AnnouncedProblem>,
     now: Timestamp,
 ) -> Message {
@@ -52,7 +52,7 @@ pub fn encode(
 }
 
 /// Whether the service accepts a message of this size. A single alert always fits, because its line is truncated.
-pub fn fits(webhook: &Webhook, alerts: &[Alert<'_>]) -> bool {
+pub fn fits(webhook: &Webhook, alerts: &[Alert]) -> bool {
     let utf16_units = |text: &str| text.encode_utf16().count();
     match webhook.format {
         AlertFormat::Json | AlertFormat::Alertmanager => true,
@@ -72,11 +72,11 @@ fn heading(webhook: &Webhook) -> String {
 }
 
 /// Returns an alert's line without the Unicode line separators and text direction controls.
-fn plain_line(alert: &Alert<'_>) -> String {
-    alert.line().replace(|c| matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}'), " ")
+fn plain_line(alert: &Alert) -> String {
+    super::alert::line(alert).replace(|c| matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}'), " ")
 }
 
-fn join_lines(alerts: &[Alert<'_>]) -> String {
+fn join_lines(alerts: &[Alert]) -> String {
     alerts.iter().map(plain_line).collect::<Vec<_>>().join("\n")
 }
 
@@ -86,13 +86,13 @@ fn replace_angle_brackets(text: &str) -> String {
 }
 
 /// Returns the text for Discord and Google Chat, which interpret no Markdown in a code block.
-fn code_block(webhook: &Webhook, alerts: &[Alert<'_>]) -> String {
+fn code_block(webhook: &Webhook, alerts: &[Alert]) -> String {
     let lines = replace_angle_brackets(&join_lines(alerts)).replace('`', "'");
     format!("{}\n```\n{lines}\n```", heading(webhook))
 }
 
 /// Returns the body for a Teams workflow. Unlike a `TextBlock`, a `TextRun` interprets no Markdown.
-fn adaptive_card(webhook: &Webhook, alerts: &[Alert<'_>]) -> String {
+fn adaptive_card(webhook: &Webhook, alerts: &[Alert]) -> String {
     let mut blocks = vec![json!({ "type": "TextBlock", "text": heading(webhook), "weight": "Bolder" })];
     blocks.extend(alerts.iter().map(|alert| -> Value {
         // Double braces start a function, e.g. `{{DATE(…)}}`. The second pass splits what the first leaves of `{{{`.
@@ -111,7 +111,7 @@ fn adaptive_card(webhook: &Webhook, alerts: &[Alert<'_>]) -> String {
     json!({ "type": "message", "attachments": [attachment] }).to_string()
 }
 
-fn ntfy_message(webhook: &Webhook, alerts: &[Alert<'_>]) -> Message {
+fn ntfy_message(webhook: &Webhook, alerts: &[Alert]) -> Message {
     let priority = if alerts.iter().any(Alert::is_critical) { "high" } else { "default" };
     let headers = vec![
         ("content-type", "text/plain; charset=utf-8".to_owned()),

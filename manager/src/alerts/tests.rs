@@ -7,17 +7,17 @@ use http::StatusCode;
 use jiff::Timestamp;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use swarm_manager_core::api::Problem;
-use swarm_model::{AlertFormat, AnnouncedProblem, ClusterId};
+use swarm_manager_core::api::{Problem, Subject};
+use swarm_manager_core::background::alerts::{Outbox, POLL_INTERVAL, ReceiverState};
+use swarm_model::{AlertFormat, AnnouncedProblem, ClusterId, ObjectKind};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 
-use super::POLL_INTERVAL;
 use super::alert::Alert;
-use super::changes::tests::problem;
+
 use super::message::{Message, encode};
 use super::mock_receivers::MockReceiver;
-use super::outbox::{Outbox, ReceiverState};
+
 use super::webhook::{Delivery, Verdict, Webhook, classify, origin, parse, parse_retry_after};
 
 const HOSTILE_TEXT: [&str; 14] = [
@@ -45,6 +45,20 @@ fn all_webhooks() -> [Webhook; 6] {
     AlertFormat::ALL.map(|format| webhook("https://receiver.example/secret", format))
 }
 
+pub fn problem(id: &str) -> Problem {
+    Problem::new(
+        id.to_owned(),
+        Subject { kind: ObjectKind::Service, id: "1".to_owned(), name: "web".to_owned() },
+        "0 of 1 run",
+        swarm_model::Timestamp::ZERO,
+        String::new(),
+    )
+}
+
+pub fn announced_problem(is_warning: bool) -> AnnouncedProblem {
+    AnnouncedProblem { title: "node n1: down".to_owned(), is_warning, labels: BTreeMap::new() }
+}
+
 fn named_problem(name: &str) -> Problem {
     let mut problem = problem(name);
     problem.subject.name = name.to_owned();
@@ -63,7 +77,7 @@ fn random_problem(random: &mut StdRng, number: usize) -> Problem {
 /// A leader, the replicated state and a receiver.
 struct Simulation<'w> {
     webhook: &'w Webhook,
-    outbox: Outbox<'w>,
+    outbox: Outbox,
     problems: Vec<Problem>,
     announced: BTreeMap<String, AnnouncedProblem>,
     failure: Option<String>,
@@ -77,7 +91,7 @@ impl<'w> Simulation<'w> {
     fn new(webhook: &'w Webhook, problems: Vec<Problem>) -> Self {
         Self {
             webhook,
-            outbox: Outbox::new(webhook),
+            outbox: Outbox::new(webhook.url.clone(), webhook.format),
             problems,
             announced: BTreeMap::new(),
             failure: None,
@@ -97,8 +111,8 @@ impl<'w> Simulation<'w> {
             let is_new =
                 |it: &&Problem| announced.get(&it.id).is_none_or(|sent| sent.is_warning && !it.is_warning);
             let gone = announced.iter().filter(|(id, _)| self.problems.iter().all(|it| it.id != **id));
-            let firing = self.problems.iter().filter(is_new).map(Alert::Firing);
-            let changes = firing.chain(gone.map(|(id, sent)| Alert::Resolved { id, sent })).collect();
+            let firing = self.problems.iter().filter(is_new).map(Alert::firing);
+            let changes = firing.chain(gone.map(|(id, sent)| Alert::resolved(id, sent))).collect();
             let state = ReceiverState { announced, failure: self.failure.as_deref() };
             let alerts = self.outbox.next_alerts(state, changes, self.problems.iter(), self.now);
             if alerts.is_empty() {
@@ -106,12 +120,18 @@ impl<'w> Simulation<'w> {
             }
             self.request_times.push(self.now);
             let time = Timestamp::UNIX_EPOCH + self.now;
-            let message = encode(self.webhook, &alerts, announced, time);
+            let sent = super::first_message(self.webhook, &alerts);
+            let message = encode(self.webhook, sent, announced, time);
             let status =
                 fault(&message).unwrap_or_else(|| self.receiver.receive(self.webhook.format, &message, time));
             let verdict = classify(StatusCode::from_u16(status).unwrap(), self.retry_after);
             let delivery = Delivery { verdict, outcome: status.to_string(), response_excerpt: String::new() };
-            if let Some(record) = self.outbox.finish(state, &alerts, &delivery, self.now) {
+            if let Some(record) = self.outbox.finish(
+                state,
+                &alerts,
+                super::describe_delivery(self.webhook, sent, &delivery),
+                self.now,
+            ) {
                 self.announced.retain(|id, _| !record.resolved.contains(id));
                 self.announced.extend(record.firing);
                 self.failure = record.failure;
@@ -166,7 +186,7 @@ fn every_receiver_gets_each_generated_change_once_despite_failures_and_leader_ch
                 let statuses = [None, None, None, Some(400), Some(429), Some(503)];
                 simulation.run(20, |_| statuses[random.random_range(0..statuses.len())]);
                 if random.random() {
-                    simulation.outbox = Outbox::new(webhook);
+                    simulation.outbox = Outbox::new(webhook.url.clone(), webhook.format);
                 }
                 simulation.run(200, |_| None);
                 simulation.assert_all_open_except("");

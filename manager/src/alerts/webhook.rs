@@ -11,6 +11,7 @@ use reqwest::redirect::Policy;
 use reqwest::{Client, Response, Url};
 use swarm_errors::chain;
 use swarm_manager_core::api::RecordAlertDelivery;
+pub use swarm_manager_core::background::alerts::Verdict;
 use swarm_model::{AlertFormat, Cluster, ClusterId, Secret};
 
 use super::message::Message;
@@ -39,16 +40,6 @@ pub struct Delivery {
     pub outcome: String,
     /// The start of an error response's body. Only admins may see it.
     pub response_excerpt: String,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
-    Accepted,
-    /// The same request will fail again, unless someone changes the receiver.
-    Rejected,
-    TemporaryFailure {
-        retry_after: Duration,
-    },
 }
 
 /// Validates a webhook URL. The error explains why the text is not usable.

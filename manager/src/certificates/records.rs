@@ -14,7 +14,7 @@ use crate::engine::Engine;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) struct CertificateRecords {
+pub struct CertificateRecords {
     pub engine: Engine,
     /// This lock is held while the ACME account is created or discarded, so that concurrent attempts share one account.
     pub account_lock: Mutex<()>,

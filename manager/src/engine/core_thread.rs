@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use swarm_manager_core::ManagerCore;
 use swarm_manager_core::api::{AnyResponse, ApiError};
+use swarm_manager_core::background::WorkOrder;
 use swarm_manager_core::interface::{
     Effect, Event, Leadership, Operators, Publication, RaftMember, RemovedNodes, RequestId,
 };
 use swarm_model::{Autolock, EventId};
-use tokio::sync::{broadcast, oneshot, watch};
+use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tracing::{debug, error, warn};
 
 use super::clock::Clock;
@@ -41,6 +42,7 @@ pub struct EffectExecutor {
     pub operators_tx: watch::Sender<Operators>,
     pub audit_event_tx: watch::Sender<Option<EventId>>,
     pub failed_tx: Arc<watch::Sender<bool>>,
+    pub work_tx: mpsc::UnboundedSender<WorkOrder>,
 }
 
 #[derive(Default)]
@@ -182,8 +184,10 @@ impl EffectExecutor {
                 if matches!(leadership, Leadership::Leader { .. }) {
                     self.sessions.record_election();
                 }
+                let _ = self.work_tx.send(WorkOrder::CancelAll);
                 let _ = self.leadership_tx.send(leadership);
             }
+            Effect::Work(order) => drop(self.work_tx.send(order)),
             Effect::Members(members) => drop(self.members_tx.send(members)),
             Effect::RemovedNodes(removed) => drop(self.removed_nodes_tx.send(removed)),
             Effect::Autolock(autolock) => drop(self.autolock_tx.send(Some(autolock))),

@@ -208,6 +208,7 @@ impl SimulatedCluster {
                 | Effect::RemovedNodes(_)
                 | Effect::Autolock(_)
                 | Effect::Operators(_)
+                | Effect::Work(_)
                 | Effect::AuditAdvanced(_) => {}
             }
         }

@@ -58,7 +58,7 @@ const SERVICE_GAUGES: &[Gauge<ServiceSummary>] = &[
     }),
     ("running_replicas", "Replicas that are running.", |it| Some(it.running.into())),
     ("asleep", "1 if the service is idle and runs no tasks until a request wakes it.", |it| {
-        Some(it.is_asleep.into())
+        Some((it.lifecycle == swarm_model::Lifecycle::Asleep).into())
     }),
 ];
 

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use swarm_manager_core::api::{
-    AccessVolume, ApiError, CheckBackupAccess, GetAnyVolume, GetDataRules, GetNode, GetSecrets, GetService,
-    ListNodes, ListTasks, ListVolumes, NodeView, PlanRestore, RecordTaskAccess, Replacement,
+    AccessHold, AccessVolume, ApiError, CheckBackupAccess, GetAnyVolume, GetDataRules, GetNode, GetSecrets,
+    GetService, ListNodes, ListTasks, ListVolumes, NodeView, PlanRestore, RecordTaskAccess, Replacement,
     StackVolumeCounts, VolumeAccessKind, VolumeView, WakeService, check_backup_location,
 };
 use swarm_model::{
     Availability, BackupCommand, Constraint, HostSource, ManagerMessage, NodeId, NodeState, OperatorRole,
-    Principal, Stack, TaskId, TaskState, TaskStreamCall, VolumeScope,
+    Principal, Stack, TaskId, TaskState, TaskStreamCall, VolumeHold, VolumeScope,
 };
 use tokio::time::{Instant, sleep};
 
@@ -35,6 +35,7 @@ pub struct VolumeStreamRequest {
     pub replacement: Option<Replacement>,
     /// See [`AccessVolume::allows_readers`].
     pub allows_readers: bool,
+    pub hold: Option<AccessHold>,
     /// The backups that the request lists, reads or adds to.
     pub backups: Option<CheckBackupAccess>,
     pub pre_backup_command: Option<BackupCommand>,
@@ -53,19 +54,8 @@ impl Operations {
         by: Principal,
         call: VolumeStreamRequest,
     ) -> Result<String, OperationError> {
-        let VolumeStreamRequest {
-            volume,
-            node,
-            access,
-            is_staged_restore,
-            replacement,
-            allows_readers,
-            backups,
-            pre_backup_command,
-            constraints,
-            stream_id,
-            manager,
-        } = call;
+        let VolumeStreamRequest { volume, node, access, is_staged_restore, allows_readers, .. } = call;
+        let VolumeStreamRequest { replacement, hold, backups, pre_backup_command, constraints, .. } = call;
         // The permissions table also lets read-only operators make this call, so the role is checked here.
         if by.actor_lacking_role(OperatorRole::Deployer).is_some() {
             let text = "access to volume data requires the deployer or admin role";
@@ -76,7 +66,7 @@ impl Operations {
             // The node is chosen below, and does not matter to the scope.
             let node = NodeId::from_u128(0);
             self.check_scope(&by, || {
-                AccessVolume { volume: volume.clone(), node, access, allows_readers }.into()
+                AccessVolume { volume: volume.clone(), node, access, allows_readers, hold: None }.into()
             })
             .await?;
         }
@@ -103,15 +93,21 @@ impl Operations {
         }
         let rules =
             GetDataRules { caller: by.clone(), node: node.id, now: self.engine.clock().now(), replacement };
+        let format = self.query(&Principal::Manager, GetSecrets).await?.format;
+        let hold = hold.filter(|_| format >= VolumeHold::FORMAT);
+        let hold_id = hold.as_ref().map(|(AccessHold::New(id) | AccessHold::OfClient(id))| id.clone());
         if is_staged_restore {
             let plan =
                 PlanRestore { volume, node: Some(node.id.to_string()), empty_volumes: BTreeSet::new() };
             self.query(&by, plan).await?;
         } else if let Some(access) = access {
-            self.command(by, AccessVolume { volume, node: node.id, access, allows_readers }).await?;
+            self.command(by, AccessVolume { volume, node: node.id, access, allows_readers, hold }).await?;
         }
-        let rules = Some(self.query(&Principal::Manager, rules).await?);
-        let call = TaskStreamCall { stream_id, task, manager, is_read_only: false, source, rules };
+        let mut rules = self.query(&Principal::Manager, rules).await?;
+        rules.hold = hold_id;
+        let (stream_id, manager) = (call.stream_id, call.manager);
+        let call =
+            TaskStreamCall { stream_id, task, manager, is_read_only: false, source, rules: Some(rules) };
         let call = ManagerMessage::OpenTaskStream(call);
         let hostname = &node.engine.hostname;
         if self.engine.send_to_node(node.id, call).await {

@@ -1,9 +1,9 @@
 //! Prepares the requests for volume backups, restores, exports and imports, which agents carry out.
 
-mod scheduler;
+mod scheduled;
 
 use swarm_manager_core::api::{
-    CheckBackupAccess, GetFile, GetSecrets, ReadSecret, Replacement, VolumeAccessKind,
+    AccessHold, CheckBackupAccess, GetFile, GetSecrets, ReadSecret, Replacement, VolumeAccessKind,
 };
 use swarm_model::{BackupLocation, Constraint, FileKind, Principal};
 use swarm_proto::v1;
@@ -66,6 +66,7 @@ pub fn volume_request(
         access,
         is_staged_restore: matches!(what, What::RestoreVolume(it) if it.staged),
         replacement: replacement(what)?,
+        hold: hold(what, stream),
         allows_readers: matches!(what, What::ImportVolume(it) if it.mirror.is_some()),
         backups: backup_location.map(|location| CheckBackupAccess {
             volume: if let What::RestoreVolume(it) = what { it.of.clone() } else { volume.clone() },
@@ -91,6 +92,16 @@ fn replacement(what: &What) -> Result<Option<Replacement>, Status> {
         _ => return Ok(None),
     };
     Ok(Some(Replacement { volume: volume.clone(), undo: super::volumes::undo_options(undo)?, together }))
+}
+
+/// A file-by-file import and a staged restore need no hold, because no task writes to their target.
+fn hold(what: &What, stream: &str) -> Option<AccessHold> {
+    let id = match what {
+        What::ImportVolume(it) if !it.dry_run && it.mirror.is_none() => &it.hold,
+        What::RestoreVolume(it) if !it.staged => &it.hold,
+        _ => return None,
+    };
+    Some(if id.is_empty() { AccessHold::New(stream.to_owned()) } else { AccessHold::OfClient(id.clone()) })
 }
 
 fn parse_constraints(texts: &[String]) -> Result<Vec<Constraint>, Status> {

@@ -7,7 +7,7 @@ use swarm_manager_core::api::{
     Activity, ClusterOverview, ExcludedNodes, Explain, Explanation, Fact, GetOverview, NodeOverview,
     OverviewView, Problem, Remedy, ServiceOverview, SlotState, Subject,
 };
-use swarm_model::{ObjectKind, Principal, TaskId, Timestamp};
+use swarm_model::{Lifecycle, ObjectKind, Principal, TaskId, Timestamp};
 use swarm_proto::convert::WireField;
 use swarm_proto::v1;
 use swarm_proto::v1::overview_server::Overview;
@@ -274,7 +274,8 @@ fn wire_service(glance: &ServiceOverview) -> v1::ServiceSummary {
         answers_on: summary.endpoints.clone(),
         has_problem: glance.has_problem,
         job: summary.job_status.clone(),
-        asleep: summary.is_asleep,
+        lifecycle: v1::Lifecycle::from(summary.lifecycle).into(),
+        asleep: summary.lifecycle == Lifecycle::Asleep,
     }
 }
 

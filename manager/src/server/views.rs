@@ -76,6 +76,7 @@ pub fn wire_service(view: &ServiceView) -> v1::Service {
     v1::Service {
         running_tasks: view.running_tasks,
         desired_tasks: view.desired,
+        lifecycle: v1::Lifecycle::from(view.lifecycle).into(),
         completed_tasks: view.completed_slots,
         remarks: view.status_reasons.iter().map(ToString::to_string).collect(),
         remark_kinds: view.status_reasons.iter().map(|reason| status_reason_kind(reason) as i32).collect(),

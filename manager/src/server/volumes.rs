@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use swarm_manager_core::api::{
-    CreateVolume, FallbackPlan, FinishRestore, GetAnyVolume, GetVolume, ListUnregisteredVolumes, ListVolumes,
-    MoveVolume, PlanFallbackFiles, PlanRestore, RecordBackup, RemoveCopy, RemoveVolume, SetBackups,
-    SetFallbackFiles, SetVolumeHostPath, UpdateVolume,
+    AcceptMixedData, CreateVolume, FallbackPlan, FinishRestore, GetAnyVolume, GetVolume, HoldVolumes,
+    ListUnregisteredVolumes, ListVolumes, MoveVolume, PlanFallbackFiles, PlanRestore, RecordBackup,
+    RemoveCopy, RemoveVolume, SetBackups, SetFallbackFiles, SetVolumeHostPath, UpdateHold, UpdateVolume,
 };
-use swarm_model::{BackupSchedule, UndoOptions, VolumeScope, VolumeSpec};
+use swarm_model::{BackupSchedule, Principal, UndoOptions, VolumeScope, VolumeSpec};
 use swarm_proto::convert::WireField;
 use swarm_proto::v1;
 use swarm_proto::v1::volumes_server::Volumes;
@@ -128,6 +128,38 @@ impl Volumes for Operations {
             lost_hostname: plan.from_hostname.unwrap_or_default(),
             left_behind: plan.unrestored_data,
         }))
+    }
+
+    async fn hold(&self, request: Request<v1::HoldVolumesRequest>) -> Reply<v1::HoldResponse> {
+        let (by, request) = split_principal(request)?;
+        let operation = request.checked_operation().map_err(from_convert_error)?;
+        let v1::HoldVolumesRequest { id, volumes, arguments, .. } = request;
+        self.command(by, HoldVolumes { id, operation, volumes: volumes.into_iter().collect(), arguments })
+            .await?;
+        Ok(Response::new(v1::HoldResponse {}))
+    }
+
+    async fn update_hold(&self, request: Request<v1::UpdateHoldRequest>) -> Reply<v1::HoldResponse> {
+        let (by, request) = split_principal(request)?;
+        let event = request.checked_event().map_err(from_convert_error)?;
+        self.command(by, UpdateHold { id: request.id, event, volume: String::new() }).await?;
+        Ok(Response::new(v1::HoldResponse {}))
+    }
+
+    async fn report_to_hold(&self, request: Request<v1::UpdateHoldRequest>) -> Reply<v1::HoldResponse> {
+        let event = request.get_ref().checked_event().map_err(from_convert_error)?;
+        let v1::UpdateHoldRequest { id, volume, .. } = request.into_inner();
+        self.command(Principal::Manager, UpdateHold { id, event, volume }).await?;
+        Ok(Response::new(v1::HoldResponse {}))
+    }
+
+    async fn accept_mixed_data(
+        &self,
+        request: Request<v1::AcceptMixedDataRequest>,
+    ) -> Reply<v1::HoldResponse> {
+        let (by, request) = split_principal(request)?;
+        self.command(by, AcceptMixedData(request.service)).await?;
+        Ok(Response::new(v1::HoldResponse {}))
     }
 
     async fn finish_restore(&self, request: Request<v1::FinishRestoreRequest>) -> Reply<v1::Volume> {

@@ -183,6 +183,8 @@ impl BackupSchedule {
     /// The allowed intervals between backups. Each backup is a full copy of the volume.
     pub const INTERVAL_RANGE: std::ops::RangeInclusive<Duration> =
         Duration::from_secs(1)..=Duration::from_secs(366 * 24 * 3600);
+    /// The maximum number of volumes that are backed up at one instant.
+    pub const MAX_GROUP: usize = 32;
     pub const MAX_KEEP: u32 = 10_000;
     pub const DEFAULT_KEEP: u32 = 14;
     /// The first state format with schedules in Compose files, and with a schedule for the cluster state.

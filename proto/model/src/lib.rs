@@ -31,6 +31,7 @@ mod id;
 mod identity;
 mod image;
 pub mod legacy_text;
+mod lifecycle;
 mod local_volume;
 mod log_driver;
 mod log_origin;
@@ -75,6 +76,7 @@ pub mod units;
 mod unmount;
 mod validate;
 mod volume;
+mod volume_hold;
 mod volume_host_path;
 
 pub use autoscale::Autoscale;
@@ -108,6 +110,7 @@ pub use host_access::{HostAccess, is_normalized_path, is_normalized_source, spli
 pub use id::{ClusterId, FileId, Id, NetworkId, NodeId, OperatorId, ParseIdError, ServiceId, TaskId};
 pub use identity::SINGLE_REPLICA_SLOT;
 pub use image::Image;
+pub use lifecycle::{Lifecycle, StartDelays, Suspension, SuspensionCause};
 pub use local_volume::LocalVolume;
 pub use log_driver::{LogDriver, LogReceiver, Syslog, SyslogAddress, SyslogFormat, SyslogTls};
 pub use log_origin::LogOrigin;
@@ -140,7 +143,7 @@ pub use port::{
     DataPort, FORMER_MANAGER_PORT, HostPort, MANAGER_PORT, MAX_BACKENDS, PortMode, PortNumbers, PortPolicy,
     PortRange, PortSpec, Protocol, SessionAffinity, TrafficPolicy,
 };
-pub use preview::Preview;
+pub use preview::{Preview, RestoredPreview};
 pub use project_record::{PathRecord, PathStorage, ProjectRecord};
 pub use readiness::{PortStatus, ReadinessPolicy, WaivablePorts};
 pub use resources::{Limits, Resources, format_size};
@@ -177,6 +180,7 @@ pub use volume::{
     CopyProgress, Failover, MoveKey, MoveOrder, MoveStage, MoveState, NodeVolumes, Refresh, SendStage,
     SnapshotVersion, Volume, VolumeMove, VolumeScope, VolumeSize, WarmCopy,
 };
+pub use volume_hold::{HeldData, HoldEvent, Holder, VolumeHold, VolumeOperation};
 pub use volume_host_path::{HostSource, VolumeHostPath};
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {

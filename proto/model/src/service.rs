@@ -128,6 +128,8 @@ pub struct Service {
     /// `None` if the service has never slept. It is not a part of the spec, so sleeping changes no version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sleep_state: Option<SleepState>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub suspension: Option<crate::Suspension>,
 }
 
 impl Service {

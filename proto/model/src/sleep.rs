@@ -38,14 +38,4 @@ impl Service {
     pub fn is_asleep(&self) -> bool {
         self.sleep_state.is_some_and(|state| state.is_asleep)
     }
-
-    /// Whether the service should have no tasks, because it is stopped or asleep.
-    pub fn is_stopped_or_asleep(&self) -> bool {
-        self.spec.stopped || self.is_asleep()
-    }
-
-    /// Returns when the service was last updated, fell asleep or woke.
-    pub fn desired_since(&self) -> Timestamp {
-        self.sleep_state.map_or(self.updated_at, |state| state.since.max(self.updated_at))
-    }
 }

@@ -54,6 +54,9 @@ pub struct StackRevision {
     pub client_formats: BTreeMap<String, u32>,
     #[serde(default, skip_serializing_if = "crate::ProjectRecord::is_empty")]
     pub project: crate::ProjectRecord,
+    /// The backup schedules that the stack declared, by volume. Recorded when the next revision replaces this one.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub backups: BTreeMap<String, crate::BackupSchedule>,
 }
 
 impl StackRevision {

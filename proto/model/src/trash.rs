@@ -99,4 +99,6 @@ pub struct DataRules {
     pub trash: Option<TrashMetadata>,
     pub protected_paths: Vec<ProtectedPath>,
     pub access: TrashAccess,
+    /// The ID of the [`crate::VolumeHold`] to which the node reports.
+    pub hold: Option<String>,
 }

@@ -10,6 +10,7 @@ mod container;
 mod field;
 mod file;
 mod health;
+mod lifecycle;
 mod load_policy;
 mod mode;
 mod network;

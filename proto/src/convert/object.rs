@@ -72,6 +72,7 @@ impl From<&model::Service> for wire::Service {
             update: service.update.as_ref().map(Into::into),
             desired_tasks: service.replicas(),
             asleep: service.is_asleep(),
+            lifecycle: service.lifecycle().to_wire(),
             revisions: service.revisions.keys().copied().collect(),
             on_node_loss: service.spec.on_node_loss().to_wire(),
             ..Self::default()

@@ -127,6 +127,7 @@ impl Entry<ServiceId, Option<Arc<model::RoutedService>>> for wire::RoutedService
             auth_backends: read(self.auth_backends)?,
             name: self.service_name,
             can_sleep: self.can_sleep,
+            lifecycle: super::lifecycle::read(self.lifecycle, false, false),
             is_unlogged: self.is_unlogged,
         };
         let is_present = !(row.routes.is_empty() && row.auth_backends.is_empty());
@@ -146,6 +147,7 @@ impl Entry<ServiceId, Option<Arc<model::RoutedService>>> for wire::RoutedService
             auth_backends: row.auth_backends.to_wire(),
             service_name: row.name.clone(),
             can_sleep: row.can_sleep,
+            lifecycle: row.lifecycle.to_wire(),
             is_unlogged: row.is_unlogged,
         }
     }

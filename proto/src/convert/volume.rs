@@ -18,7 +18,7 @@ messages! {
     TrashMetadata { terms, labels, scope, warm_copies, backups, is_old_copy }
     TrashAccess { is_admin, account, stacks }
     ProtectedPath { path, description }
-    DataRules { trash, protected_paths, access }
+    DataRules { trash, protected_paths, access, hold }
     BackupCommand { command, service }
     // Only the operator's settings are read. The managers record the results of the schedule's runs.
     BackupSchedule |it| {

@@ -296,11 +296,8 @@ fn service_row(service: &v1::Service, full: bool) -> Row {
 /// Formats the REPLICAS column: `2/3`, or `1/2 (3/5 completed)` for a job, as in Docker.
 fn format_replicas(service: &v1::Service, spec: &v1::ServiceSpec) -> String {
     let (running, desired) = (service.running_tasks, service.desired_tasks);
-    if spec.stopped {
-        return format!("{running}/{desired} (stopped)");
-    }
-    if service.asleep {
-        return format!("{running}/{desired} (asleep)");
+    if let Some(label) = service.current_lifecycle().stop_label() {
+        return format!("{running}/{desired} ({label})");
     }
     let Some(completed) = service.completed_tasks else { return format!("{running}/{desired}") };
     let concurrency = match spec.mode.and_then(|mode| mode.mode) {

@@ -2,20 +2,17 @@
 
 mod volumes;
 
-use std::collections::BTreeSet;
-
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 
 use super::recovery::confirm;
 use super::time_flag;
 use super::volume::backup::{self, instants};
-use crate::cli::{StackRestoreArgs, WaitArgs};
+use super::volume::hold::Hold;
+use crate::cli::StackRestoreArgs;
 use crate::client::Client;
 use crate::failure::{Failure, Result};
 use crate::output::{rfc3339, time_ago};
-use crate::services::control;
-use crate::services::reruns::RunOutcome;
 use crate::task_stream::{copy, undo};
 use volumes::{Inventory, VolumePair};
 
@@ -47,10 +44,9 @@ pub async fn run(client: &Client, args: &StackRestoreArgs) -> Result<()> {
 
     let is_user =
         |spec: &&v1::ServiceSpec| steps.iter().any(|step| volumes::mounts_volume(spec, &step.request.name));
-    let running =
-        services_to_stop(client, &inventory.specs.iter().filter(is_user).map(|it| &it.name).collect())
-            .await?;
-    print_plan(target, &steps, &running);
+    let users = inventory.specs.iter().filter(is_user).map(|it| &it.name).collect();
+    let hold = Hold::plan(client, &users, args.timeout).await?;
+    print_plan(target, &steps, &hold.services);
     for Step { request, .. } in &steps {
         backup::check_restorable(client, request).await.map_err(|failure| {
             failure.with_subject(&format!("nothing was changed; cannot restore volume {}", request.name))
@@ -60,34 +56,41 @@ pub async fn run(client: &Client, args: &StackRestoreArgs) -> Result<()> {
         return Ok(());
     }
     confirm(args.yes)?;
-    let wait = WaitArgs { detach: false, quiet: false, timeout: args.timeout };
-    let start = format!("swarmctl start {}", running.join(" "));
     // Without --at, a second attempt could select a backup of the half-restored data.
     let newest = steps.iter().map(|step| step.backup.at).max().unwrap_or(0);
-    let mut advice = format!("repeat the command with {}", at_flag(newest));
-    if !running.is_empty() {
-        advice += &format!(", then run: {start}");
-        eprintln!("Stopping the services. If the restore is interrupted, {advice}");
-        let hint = format!("no data was changed; to start the services again: {start}");
-        control::stop(client, &running, &wait).await.map_err(|failure| failure.hint(hint))?;
-    }
-    restore_volumes(client, &steps).await.map_err(|failure| {
-        failure.hint(format!(
-            "the services stay stopped, so that none runs on mixed data. Fix the cause and {advice}"
-        ))
-    })?;
-    for Step { request, held_schedule, .. } in steps {
-        resume_schedule(client, &request.name, held_schedule).await;
-    }
-    if !running.is_empty() {
-        eprintln!("Starting the services.");
-        let started = control::start(client, &running, &wait).await;
-        started.map_err(|failure| {
-            failure.with_subject("the volumes were restored, but a service did not start")
-        })?;
-    }
+    let request = v1::HoldVolumesRequest {
+        operation: v1::VolumeOperation::Restore.into(),
+        volumes: steps.iter().map(|step| step.request.name.clone()).collect(),
+        arguments: repeat_arguments(args, newest),
+        ..Default::default()
+    };
+    let advice = format!("repeat the command with {}", at_flag(newest));
+    hold.run(request, &advice, async |hold| restore_volumes(client, &steps, hold).await).await?;
     println!("stack {target} was restored from the backups of stack {source}");
     Ok(())
+}
+
+fn repeat_arguments(args: &StackRestoreArgs, at: u64) -> Vec<String> {
+    let identity = args.identity.as_ref().map(|path| path.display().to_string());
+    let store = &args.store;
+    let options = [
+        ("of", args.of.as_ref()),
+        ("from", args.from.as_ref()),
+        ("endpoint", Some(&store.endpoint)),
+        ("region", Some(&store.region)),
+        ("secret", Some(&store.secret)),
+        ("identity", identity.as_ref()),
+    ];
+    let options = options
+        .into_iter()
+        .filter_map(|(name, value)| Some([format!("--{name}"), value.filter(|it| !it.is_empty())?.clone()]));
+    let flags = format!(
+        "{} {} --yes{}",
+        args.name,
+        at_flag(at),
+        if args.allow_partial { " --allow-partial" } else { "" }
+    );
+    flags.split(' ').map(str::to_owned).chain(options.flatten()).collect()
 }
 
 fn print_plan(target: &str, steps: &[Step], running: &[String]) {
@@ -258,30 +261,16 @@ async fn find_backups(
     Ok((is_expected || !backups.is_empty()).then(|| (place.clone(), backups)))
 }
 
-/// Returns those of the services `users` that may run a task.
-pub async fn services_to_stop(client: &Client, users: &BTreeSet<&String>) -> Result<Vec<String>> {
-    let mut names = Vec::new();
-    for service in &client.list_services().await? {
-        let Some(spec) = service.spec.as_ref().filter(|spec| !spec.stopped && users.contains(&spec.name))
-        else {
-            continue;
-        };
-        // Starting a service that has completed, e.g. a migration, would run it again.
-        let tasks = client.tasks_of(&service.id).await?;
-        if spec.schedule.is_none() && RunOutcome::from_tasks(service, &tasks) == RunOutcome::Completed {
-            continue;
-        }
-        names.push(spec.name.clone());
-    }
-    Ok(names)
-}
-
-async fn restore_volumes(client: &Client, steps: &[Step]) -> Result<()> {
+async fn restore_volumes(client: &Client, steps: &[Step], hold: &str) -> Result<()> {
     for (done, Step { request, .. }) in steps.iter().enumerate() {
         let subject =
             format!("cannot restore volume {} ({done} of {} are restored)", request.name, steps.len());
-        let restored = backup::download(client, request.clone()).await;
+        let restored =
+            backup::download(client, v1::RestoreVolume { hold: hold.to_owned(), ..request.clone() }).await;
         backup::report_restored(&request.name, &restored.map_err(|failure| failure.with_subject(&subject))?);
+    }
+    for Step { request, held_schedule, .. } in steps {
+        resume_schedule(client, &request.name, held_schedule.clone()).await;
     }
     Ok(())
 }

@@ -4,6 +4,7 @@ pub mod backup;
 mod convert;
 mod create_backup;
 pub mod drain;
+pub mod hold;
 mod moving;
 mod remove;
 pub mod restore_lost;

@@ -95,7 +95,11 @@ pub async fn await_deletions(client: &Client, stack: &cluster::Stack, existing: 
     let deadline = Instant::now() + DELETION_TIMEOUT;
     while stack.volumes.keys().any(is_new) && Instant::now() < deadline {
         let volumes = client.list_volumes().await?;
-        if !volumes.iter().any(|volume| volume.removed && is_new(&volume.name)) {
+        if !volumes.iter().any(|volume| {
+            volume.removed
+                && is_new(&volume.name)
+                && volume.copies.iter().any(|it| it.node_state() != v1::NodeState::Down)
+        }) {
             break;
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -5,6 +5,7 @@ mod reasons;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use swarm_model::Lifecycle;
 use swarm_proto::v1;
 use v1::update_status::State;
 
@@ -147,7 +148,7 @@ impl ServiceProgress {
     }
 
     fn is_stopped(&self) -> bool {
-        self.service.spec.as_ref().is_some_and(|spec| spec.stopped)
+        self.service.current_lifecycle() == Lifecycle::Stopped
     }
 
     /// Whether every slot reached its desired state without a restart, and no old task is left.
@@ -238,6 +239,10 @@ impl ServiceProgress {
     pub fn goal_status(&self, goal: Goal, now: Instant) -> GoalStatus {
         if let Some(reason) = self.unhealthy_task().filter(|_| !goal.stops_tasks()) {
             return GoalStatus::Failed(reason);
+        }
+        let lifecycle = self.service.current_lifecycle();
+        if matches!(lifecycle, Lifecycle::MixedData | Lifecycle::Expired) && !goal.stops_tasks() {
+            return GoalStatus::Failed(format!("the service is {}; see swarmctl status", lifecycle.label()));
         }
         match goal {
             Goal::Removed if self.removed && self.tasks.is_empty() => GoalStatus::Reached,

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
+use swarm_model::Lifecycle;
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 
@@ -91,12 +92,21 @@ pub async fn start(client: &Client, names: &[String], wait: &WaitArgs) -> Result
 
 /// Starts a stopped, asleep or exited service. Returns `None` if the service needed no change.
 async fn start_service(client: &Client, spec: &v1::ServiceSpec) -> Result<Option<v1::Service>> {
-    if spec.stopped {
-        return super::edit_spec(client, &spec.name, |spec| spec.stopped = false).await.map(Some);
+    let mut service = match spec.stopped {
+        true => super::edit_spec(client, &spec.name, |spec| spec.stopped = false).await?,
+        false => super::get(client, &spec.name).await?,
+    };
+    let lifecycle = service.current_lifecycle();
+    if lifecycle == Lifecycle::MixedData {
+        eprintln!("warning: service {} starts with the mixed data of an interrupted restore", spec.name);
+        client.volumes().accept_mixed_data(v1::AcceptMixedDataRequest { service: service.id }).await?;
+        service = super::get(client, &spec.name).await?;
     }
-    let service = super::get(client, &spec.name).await?;
     if service.asleep {
         return super::wake(client, &service.id).await.map(Some);
+    }
+    if spec.stopped || lifecycle.stops_tasks() {
+        return Ok(Some(service));
     }
     let tasks = client.tasks_of(&service.id).await?;
     if Mode::from_spec(spec).is_job() || tasks.is_empty() || !tasks.iter().all(v1::Task::has_ended) {

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use swarm_model::Lifecycle;
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 
@@ -19,7 +20,7 @@ pub async fn restart(client: &Client, names: &[String], wait: &WaitArgs) -> Resu
     let (mut stopped, mut running) = (Vec::new(), Vec::new());
     for name in names {
         let service = super::get(client, name).await?;
-        let is_stopped = service.asleep || service.spec.is_some_and(|spec| spec.stopped);
+        let is_stopped = matches!(service.current_lifecycle(), Lifecycle::Stopped | Lifecycle::Asleep);
         if is_stopped { &mut stopped } else { &mut running }.push(name.clone());
     }
     if !stopped.is_empty() {

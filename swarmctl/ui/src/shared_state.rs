@@ -292,7 +292,7 @@ fn fallback_explanation(
         ObjectKind::Service => {
             let service = overview.services.iter().find(|it| it.name == name)?;
             let running = || format!("{} of {} running", service.running, service.desired);
-            (service.id.clone(), if service.asleep { "asleep".to_owned() } else { running() })
+            (service.id.clone(), service.current_lifecycle().stop_label().map_or_else(running, str::to_owned))
         }
         ObjectKind::Node => {
             let node = overview.nodes.iter().find(|it| it.hostname == name)?;

@@ -15,8 +15,10 @@ pub struct CampaignReport {
     pub responses: u64,
     /// The failed run with the lowest seed, among the runs that finished.
     pub failure: Option<RunResult>,
+    committed_commands: std::collections::BTreeSet<&'static str>,
 }
 
+const MIN_RUNS_FOR_COVERAGE: u64 = 200;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Runs the seeds until one fails. Calls `progress` periodically with the number of runs and the elapsed time.
@@ -36,6 +38,7 @@ pub fn run_seeds(
         log_entries: 0,
         responses: 0,
         failure: None,
+        committed_commands: [].into(),
     });
     std::thread::scope(|scope| {
         for _ in 0..jobs.max(1) {
@@ -65,8 +68,22 @@ pub fn run_seeds(
 }
 
 impl CampaignReport {
+    /// Returns the commands that no run has committed, if there were enough runs to expect all.
+    pub fn missing_commands(&self) -> Vec<String> {
+        if self.runs < MIN_RUNS_FOR_COVERAGE {
+            Vec::new()
+        } else {
+            crate::workload::commands::missing(&self.committed_commands)
+        }
+    }
+
+    pub fn has_passed(&self) -> bool {
+        self.failure.is_none() && self.missing_commands().is_empty()
+    }
+
     fn add(&mut self, outcome: RunResult) {
         self.runs += 1;
+        self.committed_commands.extend(&outcome.committed_commands);
         self.simulated_time += outcome.simulated_time;
         self.log_entries += outcome.log_entries;
         self.responses += outcome.responses;

@@ -40,6 +40,9 @@ impl World {
         // The operator's last requests may still take effect.
         self.run_for(Duration::from_secs(5));
         self.repoint_stranded_nodes();
+        if !self.finish_workload() {
+            return;
+        }
         self.deploy_final_stack(LEADER_TIMEOUT);
         if let Err(text) = self.remove_unstable_services() {
             return self.fail_check("convergence", text);
@@ -144,7 +147,7 @@ impl World {
     }
 
     /// Returns the leader's status messages for the tasks that have no node or are only prepared.
-    fn waiting_task_messages(&mut self) -> String {
+    pub fn waiting_task_messages(&mut self) -> String {
         let request = Request::query(ListTasks { service: None, node: None });
         let Some(Ok(AnyResponse::Tasks(tasks))) = self.request_with_retry(LEADER_TIMEOUT, &request) else {
             return "tasks cannot be listed".to_owned();

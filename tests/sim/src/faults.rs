@@ -46,7 +46,7 @@ impl World {
             self.damage_random_disk();
         }
         self.maybe_brief_outage();
-        match self.fault_rng.below(24) {
+        match self.fault_rng.weighted(&self.scenario.fault_weights).unwrap_or_default() {
             0..=2 => self.crash_random_manager(),
             3 => self.crash_leader(),
             4 => self.pause_manager(),

@@ -258,7 +258,7 @@ impl World {
         self.advance_shutdown(host);
         self.schedule_agent_wakeup(host);
         let violations = std::mem::take(&mut self.hosts[host].runtime.violations);
-        if let Some(violation) = violations.into_iter().next() {
+        if let Some(violation) = violations.into_iter().next().filter(|_| !self.workload.is_recovered) {
             self.fail_check("agent", format!("host {host}: {violation}"));
         }
     }
@@ -277,7 +277,9 @@ impl World {
         match effect {
             agent::Effect::Persist(changes) => self.hosts[host].runtime.persist(changes),
             agent::Effect::Execute(operation) => {
-                self.check_operation(host, &operation);
+                if !self.workload.is_recovered {
+                    self.check_operation(host, &operation);
+                }
                 if let agent::Operation::ProbeHosts { addresses: targets, .. } = &operation {
                     return self.probe_for_agent(host, targets);
                 }
@@ -303,7 +305,8 @@ impl World {
                 self.schedule(after, event);
             }
             agent::Effect::Register { registration, .. } => {
-                let registration = self.tamper_registration(registration);
+                let mut registration = self.tamper_registration(registration);
+                registration.state_format = self.workload.format_of(host);
                 self.send_to_manager(host, ToManager::Register(registration));
             }
             agent::Effect::Send { message, .. } => {

@@ -49,6 +49,7 @@ mod tampering;
 mod trace;
 mod volume_moves;
 mod warm_copies;
+mod workload;
 mod world;
 
 use std::panic::AssertUnwindSafe;
@@ -82,6 +83,7 @@ pub struct RunResult {
     pub log_entries: u64,
     pub responses: u64,
     pub simulated_time: Duration,
+    pub committed_commands: std::collections::BTreeSet<&'static str>,
 }
 
 /// Runs one seed. With `verbose`, prints each trace line at once. A panic in a core counts as a violation.
@@ -102,6 +104,7 @@ pub fn run(seed: u64, mutation: Option<Mutation>, verbose: bool) -> RunResult {
         responses: world.operator.history.responses,
         simulated_time: world.now.since(world.start),
         violation: world.violation,
+        committed_commands: world.workload.committed_commands,
     }
 }
 
@@ -111,10 +114,13 @@ impl World {
         if self.scenario.wrong_clocks {
             self.assign_clock_errors();
         }
-        self.form_cluster();
+        self.init_cluster();
+        self.choose_state_format();
+        self.add_nodes();
         if self.violation.is_some() {
             return;
         }
+        self.start_workload();
         self.start_faults();
         self.run_for(self.scenario.fault_duration);
         if self.scenario.shared_storage {
@@ -126,6 +132,7 @@ impl World {
     }
 
     /// Creates the cluster and adds its nodes through the API.
+    #[cfg(test)]
     fn form_cluster(&mut self) {
         self.init_cluster();
         if self.violation.is_none() {

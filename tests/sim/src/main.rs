@@ -110,6 +110,7 @@ fn print_report(report: &CampaignReport) -> bool {
     if let Some(failure) = &report.failure {
         print_failure(failure);
     }
+    report.missing_commands().iter().for_each(|command| println!("never committed: {command}"));
     println!(
         "{} seeds in {:.1} s, {:.1} per second ({:.1} h of the clusters' time, {} log entries, {} answers): {}",
         report.runs,
@@ -118,9 +119,9 @@ fn print_report(report: &CampaignReport) -> bool {
         report.simulated_time.as_secs_f64() / 3600.0,
         report.log_entries,
         report.responses,
-        if report.failure.is_some() { "VIOLATED" } else { "everything held" }
+        if report.has_passed() { "everything held" } else { "VIOLATED" }
     );
-    report.failure.is_none()
+    report.has_passed()
 }
 
 fn print_json_report(report: &CampaignReport) -> bool {
@@ -141,9 +142,10 @@ fn print_json_report(report: &CampaignReport) -> bool {
         "log_entries": report.log_entries,
         "answers": report.responses,
         "failure": failure,
+        "never_committed": report.missing_commands(),
     });
     println!("{report_json}");
-    report.failure.is_none()
+    report.has_passed()
 }
 
 fn print_failure(failure: &RunResult) {

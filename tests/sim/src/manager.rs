@@ -327,6 +327,7 @@ impl World {
             | Effect::Autolock(_)
             | Effect::Operators(_)
             | Effect::AuditAdvanced(_) => {}
+            Effect::Work(order) => self.perform_work(index, order),
             Effect::Stop { reason } => self.handle_manager_stop(index, &reason),
         }
     }

@@ -156,6 +156,24 @@ mutations! {
     FreezeOverview,
     /// the overview keeps its problems after an outage
     KeepProblems,
+    /// a preview's volume on a node that is down blocks the next preview
+    BlockPreviewName,
+    /// a recovered cluster deletes a preview that was renewed after the backup
+    ExpireRestoredPreview,
+    /// a stack's rollback leaves its backups off
+    RollBackWithoutBackups,
+    /// the overview omits an asleep service that cannot wake
+    OverlookBlockedWake,
+    /// a wake waits for a dependency that is stopped
+    AwaitStoppedDependency,
+    /// the overview omits a service that does not become ready after a power cut
+    OverlookSlowRestart,
+    /// the requests to a stopped site wait for a backend
+    HoldStoppedSite,
+    /// a stack takes the names of a stack that has only a token so far
+    TakeLongerName,
+    /// a request wakes a service while its volume is being restored
+    WakeDuringRestore,
 }
 
 /// The active mutation of a run, and the state that it needs.

@@ -47,6 +47,9 @@ struct PendingRequest {
     manager: usize,
     hops: u32,
     awaited: bool,
+    caller: Principal,
+    /// The committed log index when the request was sent.
+    sent_at: u64,
 }
 
 impl Operator {
@@ -64,6 +67,10 @@ impl Operator {
         }
     }
 
+    pub fn take_response(&mut self, id: RequestId) -> Option<Result<AnyResponse, ApiError>> {
+        self.responses.remove(&id)
+    }
+
     pub fn next_request_id(&mut self) -> RequestId {
         self.next_request += 1;
         RequestId(self.next_request)
@@ -78,6 +85,15 @@ impl World {
 
     /// Sends a request to a running manager. Returns `None` if there is none.
     pub fn send_request(&mut self, request: Request, awaited: bool) -> Option<RequestId> {
+        self.send_request_as(Principal::Manager, request, awaited)
+    }
+
+    pub fn send_request_as(
+        &mut self,
+        caller: Principal,
+        request: Request,
+        awaited: bool,
+    ) -> Option<RequestId> {
         // Skips managers that have just joined and have no state yet. Their shells would forward every request.
         let has_state = |manager: &usize| {
             let process = self.managers[*manager].process.as_ref();
@@ -93,7 +109,10 @@ impl World {
         };
         let id = self.operator.next_request_id();
         self.operator.history.record_request(id, &request);
-        self.operator.pending.insert(id, PendingRequest { request, manager, hops: 0, awaited });
+        self.operator.pending.insert(
+            id,
+            PendingRequest { request, manager, hops: 0, awaited, caller, sent_at: self.committed.applied },
+        );
         let after = self.network.latency();
         self.schedule(after, SimEvent::DeliverRequest { manager, id });
         Some(id)
@@ -105,13 +124,14 @@ impl World {
             return self.reject_request(id);
         }
         pending.manager = manager;
+        let caller = pending.caller.clone();
         let request = pending.request.clone();
         if let Some(result) = self.forge_response(manager, &request) {
             return self.handle_response(manager, id, result);
         }
         let incarnation = self.managers[manager].incarnation;
         let request = self.tamper_request(request);
-        self.notify_manager(manager, incarnation, Event::Request { id, caller: Principal::Manager, request });
+        self.notify_manager(manager, incarnation, Event::Request { id, caller, request });
     }
 
     /// Fails a request that had no effect.
@@ -152,6 +172,16 @@ impl World {
             return self.schedule(after, SimEvent::DeliverRequest { manager: leader, id });
         }
         let request = pending.request.clone();
+        let applied =
+            self.managers[manager].process.as_ref().map(|it| it.core.applied_state().applied_index());
+        let has_log_grown = applied > Some(pending.sent_at);
+        match (&request, &result) {
+            (Request::Command(command), Ok(response)) => {
+                self.record_success(id, command, response, has_log_grown)
+            }
+            (Request::Command(_), Err(error)) => self.log(&format!("a command fails: {error:?}")),
+            _ => {}
+        }
         let result = self.tamper_response(&request, result);
         if let Err(text) = self.operator.history.record_result(id, &request, &result) {
             self.fail_check("history", text);
@@ -254,7 +284,7 @@ impl World {
     }
 
     fn create_service(&mut self) {
-        if self.committed.services.len() >= 12 {
+        if self.committed.services.len() >= 16 {
             return;
         }
         self.operator.services_created += 1;
@@ -304,7 +334,9 @@ impl World {
     }
 
     fn random_service(&mut self) -> Option<(String, u64, Arc<ServiceSpec>)> {
-        let is_standalone = |service: &&Arc<Service>| !service.spec.labels.contains_key(Stack::LABEL);
+        let is_standalone = |service: &&Arc<Service>| {
+            !service.spec.labels.contains_key(Stack::LABEL) && !service.spec.name.starts_with("app")
+        };
         let services: Vec<_> = self.committed.services.values().filter(is_standalone).collect();
         let service = self.operator.rng.pick(&services)?;
         Some((service.id.to_string(), service.version, service.spec.clone()))
@@ -365,6 +397,7 @@ impl World {
                 node,
                 access: VolumeAccessKind::Import,
                 allows_readers: false,
+                hold: None,
             }),
             1 => {
                 let scope = if rng.coin_flip() { VolumeScope::Single } else { VolumeScope::PerNode };

@@ -26,6 +26,7 @@ pub enum RngStream {
     Drills = 15,
     Outages = 16,
     Script = 17,
+    Workload = 18,
 }
 
 #[derive(Debug)]
@@ -66,6 +67,12 @@ impl SimRng {
 
     pub fn pick<'a, T>(&mut self, items: &'a [T]) -> Option<&'a T> {
         (!items.is_empty()).then(|| &items[self.below(items.len())])
+    }
+
+    /// Returns an index with a chance that is proportional to its weight, or `None` if all weights are zero.
+    pub fn weighted(&mut self, weights: &[u64]) -> Option<usize> {
+        let mut rest = self.in_range(0..weights.iter().sum::<u64>().max(1));
+        weights.iter().position(|weight| rest.checked_sub(*weight).map(|it| rest = it).is_none())
     }
 
     pub fn seed(&mut self) -> [u8; 32] {

@@ -93,6 +93,8 @@ pub struct FakeRuntime {
     pub network_failures: u64,
     /// Whether the disk is full, so that every image pull fails.
     pub is_disk_full: bool,
+    /// Whether no container opens its ports.
+    pub is_slow: bool,
     pub violations: Vec<String>,
     failed_pulls: BTreeMap<TaskId, u32>,
     /// The tasks whose health check failed after it had passed.
@@ -120,6 +122,7 @@ impl FakeRuntime {
             stored_networks: Networks::new(),
             network_failures: 0,
             is_disk_full: false,
+            is_slow: false,
             violations: Vec::new(),
             failed_pulls: BTreeMap::new(),
             unhealthy: BTreeSet::new(),
@@ -302,6 +305,7 @@ impl FakeRuntime {
         };
         let declared = || self.records.get(&task).map_or(assignment, |it| &it.assignment).watched_ports();
         match Behaviour::from_arguments(&assignment.spec.container.args) {
+            _ if self.is_slow => {}
             Behaviour::Listens { port, after } => {
                 found.reachable_ports.extend((now.since(*since) >= after).then_some(port));
             }

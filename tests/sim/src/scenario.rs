@@ -48,6 +48,8 @@ pub struct Scenario {
     pub wrong_clocks: bool,
     /// Whether managers are restored from snapshots of their hosts. Only the scenarios in `restores.rs` set it.
     pub restores: bool,
+    /// The weight of each kind of fault in `faults.rs`.
+    pub fault_weights: [u64; 24],
 }
 
 impl Scenario {
@@ -82,6 +84,7 @@ impl Scenario {
             host_faults: rng.per_mille(250),
             wrong_clocks: rng.per_mille(150),
             restores: false,
+            fault_weights: std::array::from_fn(|_| [0, 1, 1, 3][rng.below(4)]),
         };
         if scenario.shared_storage {
             // Services must live longer than it takes for the leases of a lost host to expire.

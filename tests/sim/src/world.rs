@@ -21,6 +21,7 @@ use super::scenario::Scenario;
 use super::streams::SessionStream;
 use super::trace::Trace;
 use super::{Violation, specs};
+use crate::workload::Workload;
 
 #[derive(Debug)]
 pub enum SimEvent {
@@ -104,6 +105,7 @@ pub enum SimEvent {
         task: TaskId,
     },
     OperatorAction,
+    WorkloadTick,
     DeliverRequest {
         manager: usize,
         id: RequestId,
@@ -161,6 +163,7 @@ pub struct World {
     pub outage_rng: SimRng,
     pub lease_requests: BTreeMap<RequestId, LeaseRequest>,
     pub operator: Operator,
+    pub workload: Workload,
     /// Whether faults are injected and the random operator acts.
     pub faults_enabled: bool,
     /// For each term, the index and incarnation of the manager that reported itself as leader.
@@ -209,6 +212,7 @@ impl World {
             outage_rng: rng(RngStream::Outages),
             lease_requests: BTreeMap::new(),
             operator: Operator::new(rng(RngStream::Operator)),
+            workload: Workload::new(seed),
             faults_enabled: false,
             leaders: BTreeMap::new(),
             committed: Rc::default(),
@@ -330,9 +334,11 @@ impl World {
             SimEvent::LeaseExpires { host, boot, task } => self.expire_lease(host, boot, task),
             SimEvent::OperatorAction => self.run_operator_action(),
             SimEvent::DeliverRequest { manager, id } => self.deliver_request(manager, id),
+            SimEvent::WorkloadTick => self.tick_workload(),
             SimEvent::InjectFault => self.inject_fault(),
             SimEvent::EndFault(repair) => self.repair_fault(repair),
             SimEvent::InjectHostFault => self.inject_host_fault(),
+            SimEvent::PollMembership if self.workload.is_recovered => {}
             SimEvent::PollMembership => self.poll_membership(),
             SimEvent::StartMaintenance => self.start_maintenance(),
             SimEvent::SwitchOff { host, boot } => self.switch_off(host, boot),

@@ -123,6 +123,9 @@ async fn acquire_backend(
         let status =
             if record.backend.is_some() { StatusCode::BAD_GATEWAY } else { StatusCode::SERVICE_UNAVAILABLE };
         *route = shared.routing.load().current_version(route).ok_or(status)?.clone();
+        if route.spec.is_off && route.endpoints.is_empty() {
+            return Err(StatusCode::SERVICE_UNAVAILABLE.into());
+        }
         let waited = waiting_since.get_or_insert_with(Instant::now).elapsed();
         if waited >= next_count {
             route.meter.count_waiting(thread, record.revision());

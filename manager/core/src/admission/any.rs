@@ -2,6 +2,8 @@
 
 use derive_more::From;
 
+use super::access_volume::AccessVolume;
+use super::hold::{AcceptMixedData, HoldVolumes, UpdateHold};
 use super::scope::{CheckScope, ScopeCheck, commands};
 use super::{Admission, AdmissionDecision, Command};
 use super::{
@@ -103,6 +105,9 @@ any_command! {
     RemoveFile => remove_file,
     CreateVolume => create_volume,
     AccessVolume => access_volume,
+    HoldVolumes => hold_volumes,
+    UpdateHold => update_hold,
+    AcceptMixedData => accept_mixed_data,
     MoveVolume => move_volume,
     FinishRestore => checked_by_command,
     UpdateVolume => update_volume,

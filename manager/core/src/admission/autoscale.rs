@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use swarm_model::{ServiceId, ServiceSpec};
+use swarm_model::{Lifecycle, ServiceId, ServiceSpec};
 
 use super::service::UpdateService;
 use super::{Admission, AdmissionDecision, AdmittedCommand, Claims, Command, CommandSubject};
@@ -45,7 +45,7 @@ impl Command for WakeService {
 
     fn admit(self, admission: &mut Admission<'_>) -> Result<AdmissionDecision, ApiError> {
         let service = lookup::service(admission.store, &self.0)?;
-        if service.spec.stopped {
+        if service.lifecycle() == Lifecycle::Stopped {
             return Err(ApiError::FailedPrecondition(format!(
                 "cannot wake service {0}: it is stopped; to start it: swarmctl start {0}",
                 service.spec.name

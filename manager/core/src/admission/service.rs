@@ -99,6 +99,7 @@ impl Command for CreateService {
             replaced_spec: None,
             is_unwritten: false,
             sleep_state: None,
+            suspension: None,
         };
         actions.push(Action::CreateService(Box::new(service)));
         let subject = CommandSubject::Service(id);

@@ -12,7 +12,7 @@ use super::{
     Admission, AdmissionDecision, AdmittedCommand, Claims, Command, CommandSubject, MAX_VOLUMES,
     concurrent_change_error, name_taken_error,
 };
-pub use crate::store::VolumeAccessKind;
+
 use crate::store::{Action, VolumeLocation};
 use crate::views::{ApiError, VolumeView, lookup};
 
@@ -52,7 +52,13 @@ impl Command for CreateVolume {
         }
         check_warm_copies(scope, warm_copies)?;
         admission.check_driver_options(&driver_options)?;
-        if let Some(known) = admission.store.volume(&name) {
+        // The deletion of an earlier volume does not block the name while it only waits for nodes that are down.
+        let is_replaced = |old: &Volume| {
+            scope == VolumeScope::Single
+                && admission.store.can_recreate(old)
+                && old.nodes.iter().all(|node| (admission.node_state)(*node) == NodeState::Down)
+        };
+        if let Some(known) = admission.store.volume(&name).filter(|old| !is_replaced(old)) {
             admission.check_not_removed(known)?;
             if known.driver_options != driver_options {
                 return Err(name_taken_error(&name, "a volume with different driver options"));
@@ -152,83 +158,6 @@ fn second_volume_error(warm: &str, other: &str) -> ApiError {
     ))
 }
 
-/// Authorizes and records an export, backup, import or restore of a volume's data on a node.
-#[derive(Debug, Clone)]
-pub struct AccessVolume {
-    pub volume: String,
-    pub node: NodeId,
-    pub access: VolumeAccessKind,
-    /// Whether the files are replaced one by one, so that tasks with a read-only mount can keep running.
-    pub allows_readers: bool,
-}
-
-impl Command for AccessVolume {
-    type Response = ();
-
-    fn admit(self, admission: &mut Admission<'_>) -> Result<AdmissionDecision, ApiError> {
-        let Self { volume, node, access, allows_readers } = self;
-        let store = admission.store;
-        let unregistered = admission.unregistered_volume_nodes(&volume)?;
-        let placeholder;
-        let known = if let Some(nodes) = unregistered {
-            let slot = store.slot_of_volume(&volume);
-            let node = slot.and_then(|(service, slot)| store.data_node(service, service.revision, slot));
-            let owner = DataOwner { node, epoch: 0 };
-            placeholder = Volume { nodes, owner, ..Volume::new(volume.clone(), VolumeScope::Single) };
-            &placeholder
-        } else {
-            &**lookup::volume(store, &volume)?
-        };
-        admission.check_not_removed(known)?;
-        if access == VolumeAccessKind::BackUp {
-            admission.check_node_follows_schedule(known, node)?;
-        }
-        let overwrites = match access {
-            VolumeAccessKind::Export | VolumeAccessKind::BackUp => false,
-            VolumeAccessKind::Import | VolumeAccessKind::Restore => true,
-        };
-        match overwrites {
-            true => admission.check_host_path_overwrite(known.host_path_on(node))?,
-            false => admission.check_host_path_access(known.host_path_on(node))?,
-        }
-        let allowed = match overwrites {
-            // Reading is allowed on any node with a copy, including a former owner that has outdated data.
-            false => known.nodes.contains(&node),
-            true => known.scope == VolumeScope::PerNode || known.owner.node.is_none_or(|owner| owner == node),
-        };
-        if !allowed {
-            let node = admission.hostname(node);
-            return Err(ApiError::FailedPrecondition(format!(
-                "volume {volume} is not stored on node {node}"
-            )));
-        }
-        if overwrites && known.moving.is_some() {
-            return Err(ApiError::FailedPrecondition(format!(
-                "volume {volume} is being moved to another node"
-            )));
-        }
-        let is_in_use = if allows_readers {
-            store.is_written_on(node, &volume)
-        } else {
-            store.may_be_mounted_on(node, &volume)
-        };
-        if overwrites && is_in_use {
-            let users = store.volume_users(&volume);
-            return Err(ApiError::FailedPrecondition(format!(
-                "tasks of {} are using volume {volume}; stop them first: swarmctl service scale {}=0",
-                users.join(", "),
-                users.first().unwrap_or(&"SERVICE")
-            )));
-        }
-        let services = store.services_mounting(&volume).map(|service| service.id).collect();
-        Ok(AdmissionDecision::Propose(AdmittedCommand {
-            actions: vec![Action::AccessVolume { volume, node, access }],
-            claims: Claims { services, ..Claims::default() },
-            subject: CommandSubject::Nothing,
-        }))
-    }
-}
-
 impl Admission<'_> {
     /// For a volume that the store does not list, returns the nodes that have or should have it. Otherwise `None`.
     pub(super) fn unregistered_volume_nodes(&self, name: &str) -> Result<Option<BTreeSet<NodeId>>, ApiError> {
@@ -299,7 +228,7 @@ impl Admission<'_> {
         let has =
             |node: &NodeId| self.store.node(*node).is_some() && self.volume_reports.has_volume(*node, name);
         match self.volume_reports.nodes_with_volume(name).filter(has).collect::<Vec<_>>()[..] {
-            _ if scope == VolumeScope::PerNode => Ok(None),
+            _ if scope == VolumeScope::PerNode || self.store.volume(name).is_some() => Ok(None),
             [] => Ok(None),
             [node] => {
                 let owner = DataOwner { node: Some(node), epoch: self.store.applied_index() };

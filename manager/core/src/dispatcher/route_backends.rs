@@ -69,6 +69,7 @@ pub(super) fn service_row(service: &Service, store: &Store, tasks: &BackendSourc
         password_files: password_files(routes.iter().map(|(route, _)| route), store),
         auth_backends: auth_backends(service, tasks, store, all.observed),
         name: service.spec.name.clone(),
+        lifecycle: service.lifecycle(),
         can_sleep: all.sleeping_candidates.contains(&service.id),
         routes,
     }

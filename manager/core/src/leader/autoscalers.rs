@@ -25,7 +25,7 @@ impl Autoscalers {
     /// Starts or stops autoscaling for a service that has changed or is new to this leader.
     pub fn track(&mut self, service: &Service, observed: &mut ObservedState, timers: &mut Timers) {
         observed.traffic.service_changed(service);
-        if service.spec.autoscale.is_some() && !service.is_stopped_or_asleep() {
+        if service.spec.autoscale.is_some() && !service.lifecycle().stops_tasks() {
             self.services.entry(service.id).or_default();
             timers.set(Timer::Autoscale, Some(self.next_run));
         } else {

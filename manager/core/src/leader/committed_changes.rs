@@ -13,6 +13,7 @@ use crate::views::Change;
 impl Leader {
     pub fn handle_change(&mut self, change: &StoreChange, cx: &mut Context<'_>) {
         let store = cx.store;
+        self.background.handle_change(change, cx.now);
         match change {
             StoreChange::Cluster => self.cluster_changed(cx),
             StoreChange::Stack(parts) => {
@@ -25,11 +26,14 @@ impl Leader {
                 parts.iter().for_each(|part| self.handle_change(part, cx));
             }
             StoreChange::Networks => self.encryption_changed(store),
-            StoreChange::Operator(_) | StoreChange::FileRemoved | StoreChange::Nothing => {}
+            StoreChange::Operator(_)
+            | StoreChange::Holds
+            | StoreChange::FileRemoved
+            | StoreChange::Nothing => {}
             StoreChange::Node(id) => self.node_changed(*id, cx),
             StoreChange::NodeRemoved(node) => self.node_removed(node, cx),
             StoreChange::Service { service, before } => self.service_changed(*service, before.as_deref(), cx),
-            StoreChange::Sleep(id) => self.sleep_changed(*id, cx),
+            StoreChange::Lifecycle(id) => self.lifecycle_changed(*id, cx),
             StoreChange::ServiceRemoved(service) => {
                 self.dispatcher.service_removed(service, store);
                 self.autoscalers.forget(service.id, &mut self.observed);
@@ -158,11 +162,11 @@ impl Leader {
         cx.change_tracker.mark_changed(id);
     }
 
-    fn sleep_changed(&mut self, id: ServiceId, cx: &mut Context<'_>) {
+    fn lifecycle_changed(&mut self, id: ServiceId, cx: &mut Context<'_>) {
         let Some(service) = cx.store.service(id) else { return };
-        self.dispatcher.sleep_changed(service, cx.store);
+        self.dispatcher.lifecycle_changed(service, cx.store);
         self.autoscalers.track(service, &mut self.observed, &mut self.timers);
-        self.planner.sleep_changed(service, cx.store, cx.now);
+        self.planner.lifecycle_changed(service, cx.store, cx.now);
         cx.change_tracker.mark_changed(id);
     }
 

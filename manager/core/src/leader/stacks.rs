@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_model::{
-    DesiredState, NodeState, Outcome, RestartCondition, Service, Stack, StackState, StackStatus, Task,
-    TaskState, Timestamp, UpdateState, UpdateStatus, legacy_text,
+    DesiredState, NodeState, Outcome, RestartCondition, RestoredPreview, Service, Stack, StackState,
+    StackStatus, Task, TaskState, Timestamp, UpdateState, UpdateStatus, legacy_text,
 };
 
 use super::timers::{Timer, Timers};
@@ -85,6 +85,13 @@ impl StackMonitor {
                     RemoveStack { name: stack.name.clone(), remove_volumes: Some(Default::default()) };
                 steps.push(StackStep::Remove(remove.into()));
                 continue;
+            }
+            if stack
+                .preview
+                .as_ref()
+                .is_some_and(|it| it.expires_at <= now && it.restored == Some(RestoredPreview::Live))
+            {
+                steps.push(StackStep::Propose(Action::ExpirePreview { stack: stack.name.clone() }));
             }
             needs_polling |= match stack.status.state {
                 StackState::Deploying | StackState::RollingBack => true,
@@ -205,8 +212,11 @@ impl DeploymentCheck<'_> {
         store: &Store,
         now: Timestamp,
     ) -> DeployProgress {
+        if service.lifecycle().awaits_data() && service.updated_at >= stack.status.since {
+            return DeployProgress::InProgress;
+        }
         // An asleep service is unchanged, because every change wakes it until it is verified.
-        if service.is_stopped_or_asleep() {
+        if service.lifecycle().stops_tasks() {
             return DeployProgress::Done;
         }
         // During a rollback, a service that failed earlier and does not recover counts as a failure too.
@@ -296,7 +306,7 @@ impl DeploymentCheck<'_> {
         let has_all = newest.len() as u64 >= wanted;
         // Missing slots time out from the service's last change, because the autoscaler may have just added them.
         let (mut is_done, mut is_stuck) =
-            (has_all, !has_all && service.spec.depends_on.is_empty() && is_overdue(service.updated_at));
+            (has_all, !has_all && service.spec.depends_on.is_empty() && is_overdue(service.desired_since()));
         // A global service's task on a node that is down waits for that node, and does not delay the deployment.
         let is_on_down_node = |task: &Task| {
             service.spec.mode.is_global()
@@ -448,7 +458,7 @@ fn is_preview_due(stack: &Stack, store: &Store, now: Timestamp) -> bool {
             store.owned_objects(&stack.name).next().is_some()
                 || store.unused_images_of(&stack.name).next().is_some()
         }
-        _ => preview.expires_at <= now,
+        _ => preview.expires_at <= now && preview.restored.is_none(),
     })
 }
 

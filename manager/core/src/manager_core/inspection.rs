@@ -76,4 +76,13 @@ impl<'a> AppliedState<'a> {
     pub fn images(self) -> impl Iterator<Item = &'a Arc<Image>> {
         self.0.images()
     }
+
+    /// Returns the state that a cluster backup would have.
+    pub fn capture(self) -> crate::store::StateCapture {
+        self.0.capture(0)
+    }
+
+    pub fn cluster(self) -> Option<&'a Arc<swarm_model::Cluster>> {
+        self.0.cluster()
+    }
 }

@@ -3,6 +3,7 @@
 use swarm_model::{ClusterEncryption, NodeRole, Principal};
 
 use crate::admission::{AdmissionDecision, CommandSubject};
+use crate::interface::Effect;
 use crate::leader::StackStep;
 use crate::manager_core::ManagerCore;
 use crate::manager_core::pending_proposals::ProposalOrigin;
@@ -134,6 +135,30 @@ impl ManagerCore {
         match scope.filter(|_| actor.role < swarm_model::OperatorRole::Admin) {
             Some(scope) => Principal::Scoped(actor, scope.into()),
             None => Principal::Operator(actor),
+        }
+    }
+
+    pub(super) fn schedule_background_work(&mut self, effects: &mut Vec<Effect>) {
+        let Some(mut background) = self.leader.as_mut().map(|it| std::mem::take(&mut it.background)) else {
+            return;
+        };
+        let overview = background.needs_overview(&self.store, self.now).then(|| {
+            self.refresh_overview();
+            Some(self.overview.as_ref()?.view_if_changed(None, None)?.overview)
+        });
+        if let Ok(view) = self.leader_view(&self.store) {
+            background.schedule(&view, overview.flatten().as_deref(), self.now);
+        }
+        effects.extend(background.queue.orders.drain(..).map(Effect::Work));
+        for command in std::mem::take(&mut background.queue.commands) {
+            match self.admit(&Principal::Manager, command) {
+                Ok(decision) => self.propose_internal(decision),
+                Err(error) => tracing::warn!(%error, "cannot apply the result of background work"),
+            }
+            background.awaited_index = self.consensus.last_index();
+        }
+        if let Some(leader) = &mut self.leader {
+            leader.background = background;
         }
     }
 

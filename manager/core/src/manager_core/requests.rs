@@ -348,6 +348,7 @@ impl ManagerCore {
             | Event::SessionMessage { .. }
             | Event::SessionClosed { .. }
             | Event::CertificateExpired { .. }
+            | Event::WorkFinished { .. }
             | Event::CpuReported { .. } => {}
         }
     }

@@ -10,7 +10,7 @@ use super::{DataLocation, NodeCondition, PrimaryState, TaskInput, reaper};
 pub(crate) fn may_skip_clean_slots(service: &Service, removed: bool, slots: usize) -> bool {
     let is_enough = |wanted| slots <= wanted as usize;
     !removed
-        && !service.is_stopped_or_asleep()
+        && !service.lifecycle().stops_tasks()
         && service.spec.mode.slot_count().is_none_or(is_enough)
         && (service.spec.mode.is_job() || has_no_pending_update(service))
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use swarm_model::{NodeId, TaskId, Timestamp, UpdateStatus};
+use swarm_model::{Lifecycle, NodeId, TaskId, Timestamp, UpdateStatus};
 
 use super::{DependencyWaits, ServiceInput, ServicePlan, StatusReason, TaskAction, UnmetDependency};
 use crate::observed::traffic::CanarySample;
@@ -26,7 +26,7 @@ pub(super) struct PlanBuilder<'i> {
 impl<'i> PlanBuilder<'i> {
     pub fn new(input: &ServiceInput<'_>, now: Timestamp, new_task_id: &'i mut dyn FnMut() -> TaskId) -> Self {
         let (mut dependency_waits, leader_since) = (input.dependency_waits.clone(), input.leader_since);
-        if input.service.spec.is_held() {
+        if input.service.lifecycle() == Lifecycle::Held {
             let reason = "the container was created, and `docker start` has not started it".to_owned();
             dependency_waits.start_blocker =
                 Some(UnmetDependency { service: input.service.spec.name.clone(), reason });

@@ -18,6 +18,7 @@ pub enum StatusReason {
     },
     Stopped {
         slot: u32,
+        lifecycle: swarm_model::Lifecycle,
     },
     /// The slot is in a crash loop, and the next task waits for its restart delay.
     RestartDelayed {
@@ -109,7 +110,7 @@ impl StatusReason {
         match self {
             Self::RestartsExhausted { slot, .. }
             | Self::Exited { slot }
-            | Self::Stopped { slot }
+            | Self::Stopped { slot, .. }
             | Self::RestartDelayed { slot, .. }
             | Self::RetryDelayed { slot }
             | Self::PullsImage { slot }
@@ -138,7 +139,7 @@ impl StatusReason {
                 format!("restart attempts exhausted (restarts: {restarts})")
             }
             Self::Exited { .. } => "task exited; its restart condition does not allow a restart".to_owned(),
-            Self::Stopped { .. } => "the service is stopped".to_owned(),
+            Self::Stopped { lifecycle, .. } => format!("the service is {}", lifecycle.label()),
             Self::RestartDelayed { restarts, .. } => {
                 format!("task keeps exiting: restart {restarts} waits for its delay")
             }

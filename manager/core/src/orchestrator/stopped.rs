@@ -1,8 +1,8 @@
-//! Stopped and asleep services: their tasks stop without replacement, and their slots keep their history and data.
+//! Services whose lifecycle stops their tasks. The slots keep their history and data.
 //!
 //! An update makes no progress while the service is stopped.
 
-use swarm_model::{DesiredState, RestartCondition};
+use swarm_model::{DesiredState, Lifecycle, RestartCondition};
 
 use super::plan_builder::PlanBuilder;
 use super::slot::{NewTaskParams, Slot};
@@ -13,17 +13,19 @@ use super::{StatusReason, reaper};
 pub(super) fn stop(slot: &mut Slot<'_>, target: &TargetSpec<'_>, builder: &mut PlanBuilder<'_>) {
     slot.stop_where(builder, |_| true);
     // Mark exited tasks as stopped too, so that they do not block a later start. A job keeps its results, and a
-    // wake runs no completed task again.
-    let (spec, is_asleep) = (&target.service.spec, target.service.is_asleep());
-    let is_done = is_asleep && spec.task.restart.condition != RestartCondition::Any && slot.has_completed();
+    // wake runs no completed task again. The end of a hold starts only the tasks that the hold stopped.
+    let (spec, lifecycle) = (&target.service.spec, target.service.lifecycle());
+    let has_exited = slot.tasks.last().is_some_and(|task| task.desired == DesiredState::Running);
+    let has_completed = spec.task.restart.condition != RestartCondition::Any && slot.has_completed();
+    let is_done = lifecycle != Lifecycle::Stopped && has_completed || lifecycle.awaits_data() && has_exited;
     if !spec.mode.is_job() && !is_done {
         for task in slot.tasks.iter_mut().filter(|task| task.desired < DesiredState::Shutdown) {
             task.advance_desired_state(DesiredState::Shutdown, builder);
         }
     }
     reaper::prune_task_history(slot, target, builder);
-    if !is_asleep {
-        builder.add_reason(StatusReason::Stopped { slot: slot.number });
+    if lifecycle != Lifecycle::Asleep {
+        builder.add_reason(StatusReason::Stopped { slot: slot.number, lifecycle });
     }
 }
 

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use swarm_model::{
-    Event, EventPayload, Node, NodeId, NodeState, ObjectKind, Resources, Service, Stack, StackState, Task,
-    TaskId, TaskState, format_size,
+    Event, EventPayload, Lifecycle, Node, NodeId, NodeState, ObjectKind, Resources, Service, Stack,
+    StackState, Task, TaskId, TaskState, format_size,
 };
 
 use super::service::ServiceDiagnosis;
@@ -122,10 +122,14 @@ impl OverviewCache {
                     activity.description, summarize_service.running, summarize_service.desired
                 )
             }
-            (_, Some(ServiceDiagnosis { summarize_service, .. })) if summarize_service.is_asleep => {
+            (_, Some(ServiceDiagnosis { summarize_service, .. }))
+                if summarize_service.lifecycle == Lifecycle::Asleep =>
+            {
                 "asleep".to_owned()
             }
-            (_, Some(ServiceDiagnosis { summarize_service, .. })) if summarize_service.is_stopped => {
+            (_, Some(ServiceDiagnosis { summarize_service, .. }))
+                if summarize_service.lifecycle == Lifecycle::Stopped =>
+            {
                 "stopped".to_owned()
             }
             (_, Some(ServiceDiagnosis { summarize_service, .. }))
@@ -268,7 +272,7 @@ fn explain_stack(view: &LeaderView<'_>, overview: &ClusterOverview, stack: &Arc<
     };
     let of_service = |service: &&super::ServiceOverview| {
         let summary = &service.summary;
-        let state = match summary.is_asleep {
+        let state = match summary.lifecycle == Lifecycle::Asleep {
             true => "asleep".to_owned(),
             false => format!("{} of {} running", summary.running, summary.desired),
         };
@@ -313,9 +317,9 @@ fn deployed_stack_state(services: &[&super::ServiceOverview]) -> &'static str {
         "deployed, but not all tasks are running"
     } else if services.iter().any(|service| service.has_problem) {
         "deployed, but has a problem"
-    } else if summaries().any(|it| it.is_stopped) {
-        if summaries().all(|it| it.is_stopped) { "stopped" } else { "partly stopped" }
-    } else if summaries().any(|it| it.is_asleep) {
+    } else if summaries().any(|it| it.lifecycle == Lifecycle::Stopped) {
+        if summaries().all(|it| it.lifecycle == Lifecycle::Stopped) { "stopped" } else { "partly stopped" }
+    } else if summaries().any(|it| it.lifecycle == Lifecycle::Asleep) {
         if summaries().any(|it| it.running > 0) { "partly asleep" } else { "asleep" }
     } else {
         "runs as deployed"

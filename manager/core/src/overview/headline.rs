@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use swarm_model::{Availability, NodeState, ObjectKind, StackState, StackStatus, Timestamp};
+use swarm_model::{Availability, Lifecycle, NodeState, ObjectKind, StackState, StackStatus, Timestamp};
 
 use super::view::{ClusterOverview, Problem, ServiceOverview};
 use crate::observed::raft_membership::ManagerStatus;
@@ -45,8 +45,9 @@ pub(super) fn summarize_problems(problems: &[Problem]) -> String {
 /// Summarizes the healthy parts. `unresponsive` counts the nodes with a stale report that are not marked down yet.
 pub(super) fn describe_healthy_parts(overview: &ClusterOverview, unresponsive: usize) -> String {
     let services = describe_services(overview)
-        + &list_services(overview, "asleep", |it| it.is_asleep)
-        + &list_services(overview, "stopped", |it| it.is_stopped);
+        + &list_services(overview, "asleep", |it| it.lifecycle == Lifecycle::Asleep)
+        + &list_services(overview, "stopped", |it| it.lifecycle == Lifecycle::Stopped)
+        + &list_services(overview, "expired", |it| it.lifecycle == Lifecycle::Expired);
     let nodes = &overview.nodes;
     let ready = nodes.iter().filter(|node| node.view.state == NodeState::Ready).count() - unresponsive;
     let managers = nodes.iter().filter_map(|node| node.view.manager_status);
@@ -90,7 +91,7 @@ fn describe_services(overview: &ClusterOverview) -> String {
     let well = overview
         .services
         .iter()
-        .filter(|it| is_healthy(it) && !it.summary.is_stopped && !it.summary.is_asleep)
+        .filter(|it| is_healthy(it) && !it.summary.lifecycle.stops_tasks())
         .filter(|it| !it.summary.has_completed())
         .count()
         .saturating_sub(moving);

@@ -4,9 +4,12 @@
 
 use std::time::Duration;
 
-use swarm_model::{DesiredState, ReadinessPolicy, Service, Task, Timestamp, UpdateState};
+use swarm_model::{
+    DesiredState, Lifecycle, ReadinessPolicy, Service, Task, TaskState, Timestamp, UpdateState,
+};
 
 use super::slot::{SlotCause, SlotFinding};
+use crate::store::Store;
 use crate::views::{LeaderView, wording};
 
 /// An outage shorter than this is not reported, because it may be a quick restart.
@@ -29,8 +32,7 @@ pub(super) fn find_outage(
     let newest = tasks.iter().copied().filter(is_desired).max_by_key(|task| (task.created_at, task.id));
     let has_run = !is_first_start(view, service, &tasks);
     let woke_at = service
-        .sleep_state
-        .map(|state| state.since)
+        .last_transition()
         .filter(|since| tasks.iter().all(|task| ready_until(view, task).is_none_or(|until| until < *since)));
     let (since, mut due) = if let Some(since) = woke_at {
         (since, since + WAKE_GRACE)
@@ -39,7 +41,10 @@ pub(super) fn find_outage(
         (since, since + OUTAGE_GRACE)
     } else {
         // Waiting for a dependency is no outage: the dependency has its own deadline, or is a job without one.
-        if awaited.and_then(|name| view.store.service_by_name(name)).is_some_and(|it| !it.spec.stopped) {
+        if awaited
+            .and_then(|name| view.store.service_by_name(name))
+            .is_some_and(|it| !it.lifecycle().is_off() && !has_exited(it, view.store))
+        {
             return None;
         }
         let since = newest.map_or(service.updated_at, |task| task.desired_since);
@@ -76,7 +81,12 @@ fn start_timeout(service: &Service) -> Duration {
 /// Returns when a task stopped being ready, or `None` if it never was ready.
 fn ready_until(view: &LeaderView<'_>, task: &Task) -> Option<Timestamp> {
     if let Some(outcome) = &task.outcome {
-        return outcome.ran_since.and(desired_until(task));
+        // After a power cut, neither the agent nor a new leader knows whether the task was ready.
+        let is_lost = outcome.exit_code.is_none()
+            && outcome.state != TaskState::Rejected
+            && !outcome.is_unstartable
+            && desired_until(task) == Some(outcome.at);
+        return desired_until(task).filter(|_| outcome.ran_since.is_some() || is_lost);
     }
     let observed = view.observed.tasks.get(task.id)?;
     let has_restarted = observed.status.restarts.is_some_and(|restarts| restarts.count > 0);
@@ -105,4 +115,12 @@ fn down_since(view: &LeaderView<'_>, tasks: &[&Task]) -> Option<Timestamp> {
         desired_since = desired_since.min(start);
     }
     last_ready.max(Some(desired_since))
+}
+
+/// Whether all tasks of the service have exited by themselves, so that its dependants wait in vain.
+fn has_exited(service: &Service, store: &Store) -> bool {
+    let mut tasks = store.tasks_of_service(service.id).peekable();
+    service.lifecycle() == Lifecycle::Running
+        && tasks.peek().is_some()
+        && tasks.all(|task| task.outcome.is_some())
 }

@@ -7,14 +7,14 @@
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use swarm_model::{Availability, NodeId, ObjectKind, ServiceId, Timestamp};
+use swarm_model::{Availability, Lifecycle, NodeId, ObjectKind, ServiceId, Timestamp};
 
 use super::recent_changes::RecentChanges;
 use super::service::{ServiceDiagnosis, SlotProblem};
 use super::slot::{SlotCause, SlotFinding};
 use super::slot_causes::MAX_REMEDIES;
 use super::view::{NodeOverview, Problem, Remedy, Subject};
-use super::{autoscale, cluster, faults, identity, nodes, route_auth, routes};
+use super::{autoscale, cluster, faults, identity, lifecycle, nodes, route_auth, routes};
 use crate::store::stack_of;
 use crate::views::LeaderView;
 
@@ -66,9 +66,10 @@ impl ProblemSet {
         for diagnosis in &affected {
             problems.add_service(diagnosis, view, changes);
         }
-        for diagnosis in services.values().filter(|it| it.service.is_asleep()) {
-            problems.add_blocked_wake(diagnosis, view, changes);
+        for diagnosis in services.values().filter(|it| it.service.lifecycle() == Lifecycle::Asleep) {
+            problems.add_blocked_wake(diagnosis, view, changes, now);
         }
+        lifecycle::interrupted_holds(view).for_each(|problem| problems.push(problem));
         for problem in faults::fault_problems(view, node_overviews, now) {
             problems.push(problem);
         }
@@ -258,24 +259,37 @@ impl ProblemSet {
         true
     }
 
-    /// Reports an asleep service that could not start, because its data is on a drained or paused node.
+    /// Reports an asleep service that could not start. If its data is on an unavailable node, it joins the problem of that node.
     fn add_blocked_wake(
         &mut self,
         diagnosis: &ServiceDiagnosis,
         view: &LeaderView<'_>,
         changes: &RecentChanges<'_>,
+        now: Timestamp,
     ) {
         let service = &diagnosis.service;
-        let inactive = (1..=service.replicas())
-            .filter_map(|slot| view.store.node(view.store.data_node(service, service.revision, slot)?))
-            .find(|node| matches!(node.spec.availability, Availability::Drain | Availability::Pause));
-        let Some(node) = inactive else { return };
-        let index = *self.by_inactive_node.entry(node.id).or_insert(self.list.len());
-        if index == self.list.len() {
-            self.list.push(nodes::availability_problem(view, node, changes, node.updated_at));
-        }
+        let nodes = || {
+            (1..=service.replicas())
+                .filter_map(|slot| view.store.node(view.store.data_node(service, service.revision, slot)?))
+        };
         let cause = format!("{} is asleep and cannot wake: its data is on this node", service.spec.name);
-        self.add_cause(index, diagnosis, &cause);
+        if let Some(node) =
+            nodes().find(|node| matches!(node.spec.availability, Availability::Drain | Availability::Pause))
+        {
+            let index = *self.by_inactive_node.entry(node.id).or_insert(self.list.len());
+            if index == self.list.len() {
+                self.list.push(nodes::availability_problem(view, node, changes, node.updated_at));
+            }
+            self.add_cause(index, diagnosis, &cause);
+        } else if let Some(problem) = lifecycle::blocked_wake(view, service, now) {
+            match nodes()
+                .find_map(|node| self.by_node.get(&node.id))
+                .filter(|index| !self.list[**index].is_warning)
+            {
+                Some(index) => self.add_cause(*index, diagnosis, &cause),
+                None => self.push(problem),
+            }
+        }
     }
 
     fn add_symptom(&mut self, index: usize, diagnosis: &ServiceDiagnosis, slot_problem: &SlotProblem) {

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use swarm_model::{Route, Service, Task, Timestamp};
+use swarm_model::{Lifecycle, Route, Service, Task, Timestamp};
 
 use super::view::{Problem, Remedy, Subject};
 use crate::views::LeaderView;
@@ -55,16 +55,16 @@ pub(crate) fn auth_failure(view: &LeaderView<'_>, route: &Route) -> Option<AuthF
     };
     let (cause, command) = if let Some(defect) = service.spec.auth_service_defect() {
         (format!("{defect}; name another service in the route's forward_auth"), "service inspect --pretty")
-    } else if service.is_asleep()
+    } else if service.lifecycle() == Lifecycle::Asleep
         || tasks().any(|task| is_running(task) && !lacks_listener(task) || is_unknown(task))
     {
         return None;
     } else if tasks().any(is_running) {
         let fix = "correct the port of the route's forward_auth, or make the application listen on 0.0.0.0";
         (format!("does not listen on port {port}; {fix}"), "service logs --tail 50")
-    } else if service.spec.stopped {
+    } else if service.lifecycle() == Lifecycle::Stopped {
         ("is stopped; start it".to_owned(), "start")
-    } else if service.spec.mode.slot_count() == Some(0) {
+    } else if service.lifecycle() == Lifecycle::ScaledToZero {
         ("has no replicas; scale it to at least one".to_owned(), "service inspect --pretty")
     } else {
         ("has no running task; check why its tasks do not start".to_owned(), "service ps")
@@ -80,7 +80,7 @@ pub(crate) fn auth_failure(view: &LeaderView<'_>, route: &Route) -> Option<AuthF
 
 /// Returns one problem for each service with such routes. A stopped service is not expected to respond.
 pub(super) fn auth_problems(view: &LeaderView<'_>, now: Timestamp) -> Vec<Problem> {
-    let users = view.store.auth_users().filter(|service| !service.spec.stopped);
+    let users = view.store.auth_users().filter(|service| service.lifecycle() != Lifecycle::Stopped);
     users.filter_map(|service| auth_problem(view, service, now)).collect()
 }
 

@@ -11,9 +11,8 @@ pub(super) fn route_problems<'a>(
     now: Timestamp,
 ) -> impl Iterator<Item = Problem> + 'a {
     let services = view.observed.traffic.services_with_errors(now).filter_map(|id| view.store.service(id));
-    let should_run = |service: &Service| !service.spec.stopped && service.spec.mode.slot_count() != Some(0);
     services
-        .filter(move |service| should_run(service))
+        .filter(|service| !service.lifecycle().is_off() && !service.lifecycle().awaits_data())
         .filter_map(move |service| route_problem(view, service, now))
 }
 

@@ -64,7 +64,7 @@ struct SlotCounts {
 
 impl ServiceDiagnosis {
     pub fn compute(view: &LeaderView<'_>, service: &Arc<Service>, now: Timestamp) -> Self {
-        let is_stopped = service.is_stopped_or_asleep();
+        let is_stopped = service.lifecycle().stops_tasks();
         let mut assessor = SlotAssessor::new(view, service, now);
         let mut counts = SlotCounts {
             desired: if is_stopped {
@@ -250,7 +250,7 @@ fn summarize_service(view: &LeaderView<'_>, service: &Service, counts: &mut Slot
     if let Some(wanted) = spec
         .mode
         .slot_count()
-        .filter(|slots| !service.is_stopped_or_asleep() && *slots as usize <= ServiceSummary::MAX_SLOTS)
+        .filter(|slots| !service.lifecycle().stops_tasks() && *slots as usize <= ServiceSummary::MAX_SLOTS)
     {
         let missing = (1..=wanted).filter(|slot| !slots.iter().any(|(known, _)| known == slot));
         let missing: Vec<u32> = missing.take((wanted as usize).saturating_sub(slots.len())).collect();
@@ -270,9 +270,8 @@ fn summarize_service(view: &LeaderView<'_>, service: &Service, counts: &mut Slot
         slots,
         depends_on: spec.depends_on.keys().cloned().collect(),
         endpoints: describe_endpoints(&service.ports, &spec.routes, &view.store.proxy_settings().options),
-        is_stopped: spec.stopped,
-        is_asleep: service.is_asleep(),
-        job_status: if spec.mode.is_job() && !spec.stopped {
+        lifecycle: view.lifecycle(service),
+        job_status: if spec.mode.is_job() && !service.lifecycle().stops_tasks() {
             job_status(view, service, counts)
         } else {
             String::new()
@@ -318,7 +317,7 @@ fn activity(
     slot_problems: &[SlotProblem],
     has_outage: bool,
 ) -> Option<Activity> {
-    if service.spec.mode.is_job() || service.is_stopped_or_asleep() {
+    if service.spec.mode.is_job() || service.lifecycle().stops_tasks() {
         return None;
     }
     let name = &service.spec.name;

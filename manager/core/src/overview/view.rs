@@ -140,8 +140,7 @@ pub struct ServiceSummary {
     pub endpoints: String,
     /// A job's next run or progress. Empty if the service is not a job.
     pub job_status: String,
-    pub is_stopped: bool,
-    pub is_asleep: bool,
+    pub lifecycle: swarm_model::Lifecycle,
 }
 
 impl ServiceSummary {

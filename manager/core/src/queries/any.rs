@@ -64,7 +64,6 @@ any_query! {
     GetNetwork,
     ListRoutingTables,
     ListBackupSchedules,
-    ListTagFollowers,
     ReadSecret,
     RenewLeases,
     ListDrainData,

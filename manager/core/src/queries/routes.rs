@@ -131,11 +131,7 @@ impl Query for ListCertificates {
     type Response = Vec<CertificateView>;
 
     fn execute(self, input: &QueryInput<'_>) -> Result<Vec<CertificateView>, ApiError> {
-        let store = input.leader()?.store;
-        let hosts: BTreeSet<&String> =
-            store.routed_hosts().chain(store.certificates().map(|it| &it.host)).collect();
-        let views = hosts.into_iter().map(|host| CertificateView::for_host(store, host));
-        Ok(views.filter(|it| it.source.is_some() || store.certificate(&it.record.host).is_some()).collect())
+        Ok(certificate_views(input.leader()?.store))
     }
 }
 
@@ -169,4 +165,11 @@ impl Query for ListTraffic {
         });
         Ok(views.collect())
     }
+}
+
+pub(crate) fn certificate_views(store: &Store) -> Vec<CertificateView> {
+    let hosts: BTreeSet<&String> =
+        store.routed_hosts().chain(store.certificates().map(|it| &it.host)).collect();
+    let views = hosts.into_iter().map(|host| CertificateView::for_host(store, host));
+    views.filter(|it| it.source.is_some() || store.certificate(&it.record.host).is_some()).collect()
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use swarm_model::{FileContent, FileKind, FileObject, NodeId, Service, Task, TaskId};
+use swarm_model::{FileContent, FileKind, FileObject, NodeId, Task, TaskId};
 
 use super::{Query, QueryInput};
 use crate::store::Store;
@@ -79,19 +79,6 @@ impl Query for KeepKnownTasks {
 
     fn execute(self, input: &QueryInput<'_>) -> Result<Vec<TaskId>, ApiError> {
         Ok(self.0.into_iter().filter(|id| input.store.task(*id).is_some()).collect())
-    }
-}
-
-#[derive(Debug, Clone)]
-pub struct ListTagFollowers;
-
-impl Query for ListTagFollowers {
-    type Response = Vec<Arc<Service>>;
-
-    fn execute(self, input: &QueryInput<'_>) -> Result<Vec<Arc<Service>>, ApiError> {
-        // Fail on followers, because only the leader updates the services that follow an image tag.
-        input.leader()?;
-        Ok(input.store.services().filter(|service| service.spec.follow_tag).cloned().collect())
     }
 }
 

@@ -18,14 +18,7 @@ impl Query for ListBackupSchedules {
     type Response = Vec<Arc<Volume>>;
 
     fn execute(self, input: &QueryInput<'_>) -> Result<Vec<Arc<Volume>>, ApiError> {
-        // Only the leader runs scheduled backups.
-        let view = input.leader()?;
-        let reports = &view.observed.volumes;
-        // Skip volumes of which another node may have newer data, as their backup would replace a newer one.
-        let scheduled =
-            |it: &&Arc<Volume>| it.backups.is_some() && !it.removed && !reports.may_be_outdated(it);
-        let is_ready = |it: &&Arc<Volume>| view.is_ready_for_backups(it);
-        Ok(input.store.volumes().filter(scheduled).filter(is_ready).cloned().collect())
+        Ok(input.leader()?.volumes_to_back_up())
     }
 }
 

@@ -435,6 +435,21 @@ pub(crate) enum Action {
     RecordStart {
         task: TaskId,
     },
+    CreateHold(Box<swarm_model::VolumeHold>),
+    /// `volume` is empty if the event concerns the whole hold.
+    UpdateHold {
+        id: String,
+        event: swarm_model::HoldEvent,
+        volume: String,
+    },
+    /// Ends an interrupted hold, because an operator accepts its mixed data.
+    RemoveHold {
+        id: String,
+    },
+    /// Stops the services of a preview that was restored and has expired.
+    ExpirePreview {
+        stack: String,
+    },
 }
 
 impl Action {

@@ -6,11 +6,13 @@ mod clock;
 mod cluster;
 mod data;
 mod files;
+mod holds;
 mod live_settings;
 mod moves;
 mod networks;
 mod nodes;
 mod operators;
+mod recovered;
 mod replica_addresses;
 mod services;
 mod stacks;
@@ -45,8 +47,8 @@ pub(crate) enum StoreChange {
     /// The service is hidden from now on. Its record stays until its tasks are gone.
     ServiceRemoved(Arc<Service>),
     ServiceForgotten(ServiceId),
-    /// The service fell asleep, or woke or was already awake.
-    Sleep(ServiceId),
+    /// The service was suspended or resumed, fell asleep, or woke or was already awake.
+    Lifecycle(ServiceId),
     TaskCreated(TaskId),
     /// A task was updated. The value is its previous state.
     TaskUpdated(Arc<Task>),
@@ -61,6 +63,8 @@ pub(crate) enum StoreChange {
     /// The volumes with these names changed.
     Volumes(Vec<String>),
     Networks,
+    /// A hold started, ended or was interrupted.
+    Holds,
     /// A stack changed. The list holds the changes to its services and other objects.
     Stack(Vec<StoreChange>),
     Several(Vec<StoreChange>),
@@ -155,7 +159,9 @@ impl Store {
                         self.record_manual_change(*service);
                     }
                     let unmounts = self.record_unmounts(stamp.at, payload.by.as_ref(), &changed);
+                    let suspensions = self.refresh_suspensions(stamp, &changed);
                     applied.changes.push(changed);
+                    applied.changes.extend(suspensions);
                     for what in audit_events.into_iter().chain(unmounts) {
                         self.record_event(event, stamp.at, what);
                         event.position += 1;
@@ -322,6 +328,10 @@ impl Store {
             }
             Action::RenewPreview { stack, expires_at } => self.renew_preview(&stack, expires_at),
             Action::ForgetStack { stack } => self.forget_stack(stack),
+            Action::ExpirePreview { stack } => self.expire_preview(&stack),
+            Action::CreateHold(hold) => self.create_hold(stamp, *hold),
+            Action::UpdateHold { id, event, volume } => self.update_hold(stamp, &id, event, &volume),
+            Action::RemoveHold { id } => self.remove_hold(&id),
         }
     }
 

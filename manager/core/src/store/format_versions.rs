@@ -155,6 +155,10 @@ enums! {
         SetDesired { task, desired },
         #[since(4, "--on-node-loss fence")] SetUnleased { task, unleased },
         #[since(15, "the first start of a service")] RecordStart { task },
+        #[since(15, "holds of volumes")] CreateHold(hold),
+        #[since(15, "holds of volumes")] UpdateHold { id, event, volume },
+        #[since(15, "holds of volumes")] RemoveHold { id },
+        #[since(15, "restored previews")] ExpirePreview { stack },
         FinishTask { task, outcome },
         ForgetTask { task },
         #[since(3, "exec, attach and cp")] RecordTaskAccess { task, verb, command },
@@ -318,6 +322,7 @@ structs! {
         #[since(14, "the addresses of a single replica")] replica_addresses,
         #[since(14, "--sleep-after")] sleep_state,
         #[since(15, "")] kind,
+        #[since(15, "")] suspension,
         #[since(14, "")] replaced_spec,
         #[since(15, "")] is_unwritten
     }
@@ -559,8 +564,11 @@ structs! {
 // Stacks.
 structs! {
     Stack { name, version, created_at, updated_at, revision, revisions, proven, status, #[since(14, "--preview")] preview }
-    Preview { of, name, expires_at }
+    Preview { of, name, expires_at, #[since(15, "")] restored }
+    Suspension { cause, since }
+    VolumeHold { id, operation, volumes, holder, since, renewal }
     StackRevision {
+        #[since(15, "")] backups,
         at, by, summary, rollback_to, services, networks, volumes, files,
         #[since(14, "outcomes in stack history")] outcome,
         #[since(14, "typed changes in stack history")] changes,
@@ -581,6 +589,12 @@ structs! {
 enums! {
     StackState { Deploying, Done, Failed, RollingBack, RolledBack, Removing }
     PathStorage { Direct, Volume, Upload }
+    RestoredPreview { Live, Expired }
+    SuspensionCause { Restore, Import, MixedData, Expired }
+    VolumeOperation { Restore, Import, Undo }
+    Holder { Stream(node), Client { arguments, is_scoped } }
+    HeldData { Old, Unknown, New }
+    HoldEvent { Renew, Replacing, Replaced, StreamEnded, Finish }
     ChangeAction { Create, Update, Remove }
     FieldValue { Unset, Hidden, Enabled, Bytes(bytes), Text(text) }
     ObjectKind { Cluster, Operator, Node, Service, Image, Task, Secret, Config, Volume, Registry, Network, Stack }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use swarm_model::{
     Cluster, FileId, FileObject, HostCertificate, Image, Network, NetworkId, Node, NodeId, NodeRole,
-    OperatorAccount, OperatorId, ServiceId, ServiceSpec, Stack, Task, TaskId, Timestamp, Volume,
+    OperatorAccount, OperatorId, ServiceId, ServiceSpec, Stack, Task, TaskId, Timestamp, Volume, VolumeHold,
 };
 
 use super::ServiceRecord;
@@ -41,6 +41,7 @@ pub(super) struct Tables {
     pub last_network_number: Table<u32>,
     pub stacks: Table<Arc<Stack>>,
     pub certificates: Table<Arc<HostCertificate>>,
+    pub holds: Table<Arc<VolumeHold>>,
 }
 
 const CLOCK_TABLE: u8 = 0;
@@ -49,7 +50,7 @@ pub(super) const FORMAT_TABLE: u8 = 13;
 impl Tables {
     /// Lists the tables in export order, each with its number (a fixed key prefix) and the first state format that has
     /// it. Earlier versions reject unknown tables.
-    fn checkpoint_tables(&mut self) -> [(u8, u32, &mut dyn CheckpointTable); 20] {
+    fn checkpoint_tables(&mut self) -> [(u8, u32, &mut dyn CheckpointTable); 21] {
         [
             (CLOCK_TABLE, 0, &mut self.clock),
             (1, 0, &mut self.cluster),
@@ -71,6 +72,7 @@ impl Tables {
             (17, 8, &mut self.last_network_number),
             (18, 9, &mut self.stacks),
             (19, 13, &mut self.certificates),
+            (20, VolumeHold::FORMAT, &mut self.holds),
         ]
     }
 
@@ -146,6 +148,7 @@ rows! {
     Arc<Volume>: String = |volume| &volume.name;
     Arc<Network>: NetworkId = |network| &network.id;
     Arc<OperatorAccount>: OperatorId = |account| &account.id;
+    Arc<VolumeHold>: String = |hold| &hold.id;
 }
 
 impl Row for Arc<Node> {

@@ -156,6 +156,7 @@ pub(crate) fn service(number: u8, name: &str, ports: Vec<PortSpec>) -> Service {
         replaced_spec: None,
         is_unwritten: false,
         sleep_state: None,
+        suspension: None,
     }
 }
 

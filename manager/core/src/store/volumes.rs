@@ -238,18 +238,19 @@ impl Store {
     /// Names the services that need the volume for their spec, an unfinished task or a possible rollback.
     pub fn volume_users(&self, volume: &str) -> Vec<&str> {
         let known = self.services_using_volume(volume).chain(self.services_using_volume(PER_TASK_VOLUME_KEY));
-        let users = known.filter(|service| {
-            let revision =
-                |revision| service.revisions.get(&revision).is_some_and(|it| may_mount(it, volume));
-            let mut unfinished = self.tasks_of_service(service.id).filter(|task| task.outcome.is_none());
-            may_mount(&service.spec, volume)
-                || service.rollback_revision().is_some_and(revision)
-                || unfinished.any(|task| revision(task.revision))
-        });
+        let users = known.filter(|service| self.needs_volume(service, volume));
         let mut names: Vec<&str> = users.map(|service| service.spec.name.as_str()).collect();
         names.sort_unstable();
         names.dedup();
         names
+    }
+
+    pub fn needs_volume(&self, service: &Service, volume: &str) -> bool {
+        let revision = |revision| service.revisions.get(&revision).is_some_and(|it| may_mount(it, volume));
+        let mut unfinished = self.tasks_of_service(service.id).filter(|task| task.outcome.is_none());
+        may_mount(&service.spec, volume)
+            || service.rollback_revision().is_some_and(revision)
+            || unfinished.any(|task| revision(task.revision))
     }
 
     /// Whether an unfinished task on the node mounts the volume.

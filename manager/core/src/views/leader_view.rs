@@ -11,13 +11,13 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use swarm_model::{
-    DataOwner, EndpointMode, Network, NetworkId, Node, NodeId, NodeRole, Service, ServiceSpec, Task,
-    TaskState, TaskStatus, Volume,
+    DataOwner, EndpointMode, Lifecycle, Network, NetworkId, Node, NodeId, NodeRole, Service, ServiceSpec,
+    StartDelays, Task, TaskState, TaskStatus, Volume,
 };
 
 use crate::observed::ObservedState;
 use crate::observed::raft_membership::RaftStatus;
-use crate::orchestrator::count_completed_by_state;
+use crate::orchestrator::{StatusReason, count_completed_by_state};
 use crate::placement::PlanState;
 use crate::store::Store;
 use crate::views::{
@@ -97,9 +97,22 @@ impl LeaderView<'_> {
         }
     }
 
+    pub fn lifecycle(&self, service: &Service) -> Lifecycle {
+        let mut reasons = self.plan_state.status_reasons(service.id).iter();
+        let delays = StartDelays {
+            is_volume_moving: self
+                .store
+                .single_node_volumes(&service.spec)
+                .any(|volume| volume.is_in_transit()),
+            awaits_dependency: reasons.any(|it| matches!(it, StatusReason::WaitsForDependency { .. })),
+        };
+        Lifecycle::of(service, delays)
+    }
+
     pub fn service(&self, service: &Arc<Service>) -> ServiceView {
         ServiceView {
             service: service.clone(),
+            lifecycle: self.lifecycle(service),
             running_tasks: self.observed.serving.running_count(service.id),
             desired: self.plan_state.desired_slots(service, self.store, self.observed),
             completed_slots: service.spec.mode.is_job().then(|| self.completed_slot_count(service)),

@@ -95,6 +95,7 @@ pub struct ServiceView {
     pub addresses: Vec<NetworkAddress>,
     /// Warnings about the effects on the service's data. Only the response to an update or rollback has any.
     pub warnings: Vec<String>,
+    pub lifecycle: swarm_model::Lifecycle,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -34,6 +34,7 @@ pub struct RoutedService {
     pub can_sleep: bool,
     /// Whether the requests stay out of the access log, as those of a preview do.
     pub is_unlogged: bool,
+    pub lifecycle: crate::Lifecycle,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

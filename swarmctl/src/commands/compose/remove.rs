@@ -40,7 +40,7 @@ async fn is_stopped(client: &Client, service: &v1::Service) -> Result<bool> {
     let may_restart = restart == v1::restart_policy::Condition::Any && service.completed_tasks.is_none();
     let has_exited =
         spec.schedule.is_none() && !may_restart && !tasks.is_empty() && tasks.iter().all(v1::Task::has_ended);
-    Ok(spec.stopped || has_exited && !service.asleep)
+    Ok(spec.stopped || has_exited && !service.current_lifecycle().stops_tasks())
 }
 
 /// The anonymous volumes that these services mount and no other service does.

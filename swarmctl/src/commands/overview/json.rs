@@ -77,6 +77,7 @@ fn service_summary(service: &v1::ServiceSummary) -> Value {
         "Running": service.running,
         "Desired": service.desired,
         "Asleep": service.asleep,
+        "Lifecycle": format!("{:?}", service.current_lifecycle()),
         "AnswersOn": service.answers_on,
         "HasProblem": service.has_problem,
     })

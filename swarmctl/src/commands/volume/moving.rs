@@ -129,11 +129,9 @@ async fn wait_until_running(client: &Client, volume: &v1::Volume) -> bool {
                     .as_ref()
                     .is_some_and(|spec| !spec.stopped && volume.services.contains(&spec.name))
             };
-            if services
-                .iter()
-                .filter(uses_volume)
-                .all(|it| it.running_tasks > 0 || it.desired_tasks == 0 || it.asleep)
-            {
+            if services.iter().filter(uses_volume).all(|it| {
+                it.running_tasks > 0 || it.desired_tasks == 0 || it.current_lifecycle().stops_tasks()
+            }) {
                 return true;
             }
         }

@@ -6,13 +6,13 @@ use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 
 use super::super::stack_restore;
+use super::hold::Hold;
 use super::moving;
 use super::trash::{self, Trashed};
-use crate::cli::{TrashSelection, UndoArgs, WaitArgs};
+use crate::cli::{TrashSelection, UndoArgs};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
 use crate::output::time_ago;
-use crate::services::control;
 use crate::task_stream::{copy, undo};
 
 pub async fn run(client: &Client, args: &UndoArgs) -> Result<()> {
@@ -26,34 +26,26 @@ pub async fn run(client: &Client, args: &UndoArgs) -> Result<()> {
         check(client, entry, &volumes, &names).await.map_err(|it| it.with_subject("nothing was changed"))?;
     }
     let users = volumes.iter().filter(|it| names.contains(&it.name)).flat_map(|it| &it.services);
-    let running = stack_restore::services_to_stop(client, &users.collect()).await?;
-    let wait = WaitArgs { detach: false, quiet: false, timeout: args.timeout };
-    let start = format!("swarmctl start {}", running.join(" "));
-    if !running.is_empty() {
-        eprintln!("Stopping the services that use the data. If this command is interrupted, run: {start}");
-        control::stop(client, &running, &wait).await?;
-    }
-    for (done, entry) in entries.iter().enumerate() {
-        let Err(failure) = recover(client, entry, &names).await else { continue };
-        let mut hint = format!(
-            "fix the cause and run swarmctl volume undo --id {}, or add --as NEW {}",
-            entry.terms.id, entry.entry.volume
-        );
-        if !running.is_empty() && (done > 0 || control::start(client, &running, &wait).await.is_err()) {
-            hint += &format!(
-                ". The services stay stopped, so that none runs on mixed data; afterwards run: {start}"
-            );
+    let hold = Hold::plan(client, &users.collect(), args.timeout).await?;
+    let options = [("--id", &args.selection.id), ("--node", &args.selection.node)];
+    let request = v1::HoldVolumesRequest {
+        operation: v1::VolumeOperation::Undo.into(),
+        volumes: names.clone(),
+        arguments: options
+            .into_iter()
+            .filter_map(|(flag, value)| Some([flag.to_owned(), value.clone()?]))
+            .flatten()
+            .collect(),
+        ..Default::default()
+    };
+    let recover_all = async |hold: &str| {
+        for entry in &entries {
+            let subject = format!("cannot recover volume {} from ID {}", entry.entry.volume, entry.terms.id);
+            recover(client, entry, &names, hold).await.map_err(|failure| failure.with_subject(&subject))?;
         }
-        return Err(failure
-            .with_subject(&format!("cannot recover volume {}", entry.entry.volume))
-            .hint(hint));
-    }
-    if !running.is_empty() {
-        let started = control::start(client, &running, &wait).await;
-        started
-            .map_err(|failure| failure.with_subject("the data was recovered, but a service did not start"))?;
-    }
-    Ok(())
+        Ok(())
+    };
+    hold.run(request, "run swarmctl volume undo --id ID, or add --as NEW VOLUME", recover_all).await
 }
 
 /// Returns the entries to recover, each with the name and settings of the volume that is to get its data.
@@ -164,7 +156,7 @@ fn import_request(Trashed { node_id, entry, .. }: &Trashed, together: &[String])
     }
 }
 
-async fn recover(client: &Client, trashed: &Trashed, together: &[String]) -> Result<()> {
+async fn recover(client: &Client, trashed: &Trashed, together: &[String], hold: &str) -> Result<()> {
     let Trashed { node_id, entry: v1::TrashEntry { volume: name, .. }, metadata, terms, .. } = trashed;
     let volume = match super::find_existing(client, name).await? {
         Some(volume) => volume,
@@ -178,7 +170,8 @@ async fn recover(client: &Client, trashed: &Trashed, together: &[String]) -> Res
         )
         .await?;
     }
-    copy::request(client, What::ImportVolume(import_request(trashed, together))).await?;
+    let request = v1::ImportVolume { hold: hold.to_owned(), ..import_request(trashed, together) };
+    copy::request(client, What::ImportVolume(request)).await?;
     println!("volume {name} has its data from {} again", time_ago(terms.at));
     // A schedule that was declared again is held, because its volume started empty.
     let schedule =

@@ -22,7 +22,7 @@ pub fn service_actions(ctx: &RenderContext<'_>, service: Option<&v1::ServiceSumm
                 (runnable_command(ctx, "restart", &command_line("service update --force", &[], &service.name)))
                 @if service.job.is_empty() {
                     form.fields action=(Action::Scale.url(&service.name)) {
-                        label { "Replicas" input name="replicas" type="number" min="0" required value=[(!service.asleep).then_some(service.desired)]; }
+                        label { "Replicas" input name="replicas" type="number" min="0" required value=[(!service.current_lifecycle().stops_tasks()).then_some(service.desired)]; }
                         button { "Scale…" }
                     }
                 }

@@ -46,8 +46,8 @@ pub fn replica_summary(service: &ServiceSummary) -> String {
     if !service.job.is_empty() {
         return service.job.clone();
     }
-    if service.asleep {
-        return "asleep".to_owned();
+    if let Some(label) = service.current_lifecycle().stop_label() {
+        return label.to_owned();
     }
     let running = format_count(service.running as usize);
     format!("{running} of {} running", format_count(service.desired as usize))

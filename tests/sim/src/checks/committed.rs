@@ -12,6 +12,8 @@ use swarm_model::{
 #[derive(Debug, Default, Clone)]
 pub struct CommittedState {
     pub applied: u64,
+    pub clock: swarm_model::Timestamp,
+    pub cluster: Option<Arc<swarm_model::Cluster>>,
     pub nodes: BTreeMap<NodeId, Arc<Node>>,
     /// The services that have not been removed.
     pub services: BTreeMap<ServiceId, Arc<Service>>,
@@ -32,6 +34,8 @@ impl CommittedState {
         let records = tasks.values().filter_map(|task| replica.service(task.service));
         Self {
             applied: replica.applied_index(),
+            clock: replica.capture().timestamp(),
+            cluster: replica.cluster().cloned(),
             nodes: replica.nodes().map(|node| (node.id, node.clone())).collect(),
             services: replica.services().map(|service| (service.id, service.clone())).collect(),
             services_with_tasks: records.map(|service| (service.id, service.clone())).collect(),
@@ -42,6 +46,14 @@ impl CommittedState {
             networks: replica.networks().map(|it| (it.spec.name.clone(), it.clone())).collect(),
             tasks,
         }
+    }
+
+    pub fn format(&self) -> u32 {
+        self.cluster.as_ref().map_or(0, |it| it.format)
+    }
+
+    pub fn service_named(&self, name: &str) -> Option<&Arc<Service>> {
+        self.services.values().find(|it| it.spec.name == name)
     }
 
     /// Applies `change` to both service tables. Mutations use this to restore the specs that the operator submitted.

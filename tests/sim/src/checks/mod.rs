@@ -87,7 +87,10 @@ impl World {
         let removed = before.nodes.keys().filter(|node| !self.committed.nodes.contains_key(node));
         self.checks.removed_nodes.extend(removed);
         self.log(&changes::describe(&before, &self.committed));
-        self.check_step(&before);
+        if !self.workload.is_recovered {
+            self.check_step(&before);
+            self.check_sites(&before);
+        }
         self.checks.proposals.forget_up_to(applied);
         let stage = |committed: &CommittedState, name: &str| {
             committed.volumes.get(name)?.moving.as_ref().map(|moving| moving.stage)

@@ -135,6 +135,7 @@ fn deployers_have_the_permissions_of_a_bind_mount() {
             node,
             access: visit,
             allows_readers: false,
+            hold: None,
         })
     }
     // Each row states whether an allowed path permits the attempt.

@@ -91,6 +91,7 @@ impl MemoryManager {
                     | Effect::RemovedNodes(_)
                     | Effect::Autolock(_)
                     | Effect::Operators(_)
+                    | Effect::Work(_)
                     | Effect::AuditAdvanced(_)
                     | Effect::Stop { .. } => {}
                 }

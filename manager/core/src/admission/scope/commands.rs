@@ -7,11 +7,13 @@ use swarm_model::{BackupSchedule, FileKind, FileObject, Service, ServiceSpec, St
 
 use super::names::add_owner;
 use super::{CheckScope, ScopeCheck, Verdict, not_found};
+use crate::admission::access_volume::{AccessVolume, VolumeAccessKind};
 use crate::admission::autoscale::WakeService;
 use crate::admission::backup::{RecordBackup, SetBackups};
 use crate::admission::canary::PromoteService;
 use crate::admission::certificates::RenewCertificate;
 use crate::admission::file::{CreateFile, RemoveFile, UpdateFile};
+use crate::admission::hold::{AcceptMixedData, HoldVolumes, UpdateHold, ended_hold_error};
 use crate::admission::move_volume::MoveVolume;
 use crate::admission::network::{CreateNetwork, RemoveNetwork};
 use crate::admission::relocate::RelocateService;
@@ -20,7 +22,7 @@ use crate::admission::rollback::{RollbackService, rollback_target};
 use crate::admission::service::{CreateService, RemoveService, UpdateService};
 use crate::admission::stack::{DeployStack, RemoveStack, RollbackStack, StackSpec};
 use crate::admission::task_access::RecordTaskAccess;
-use crate::admission::volume::{AccessVolume, CreateVolume, UpdateVolume, VolumeAccessKind};
+use crate::admission::volume::{CreateVolume, UpdateVolume};
 use crate::views::{ApiError, ResourceKind, lookup};
 
 /// The rule for a command that changes the cluster itself.
@@ -180,7 +182,7 @@ pub fn remove_copy(check: &ScopeCheck<'_, '_>, command: &mut RemoveCopy) -> Verd
 }
 
 pub fn access_volume(check: &ScopeCheck<'_, '_>, command: &mut AccessVolume) -> Verdict {
-    let AccessVolume { volume, access, node: _, allows_readers: _ } = command;
+    let AccessVolume { volume, access, node: _, allows_readers: _, hold: _ } = command;
     match access {
         VolumeAccessKind::Export | VolumeAccessKind::BackUp => {
             check.check_own(ResourceKind::Volume, volume)?
@@ -233,6 +235,12 @@ pub fn remove_stack(check: &ScopeCheck<'_, '_>, command: &mut RemoveStack) -> Ve
 }
 
 impl<'a> ScopeCheck<'a, '_> {
+    /// An undo holds volumes that it has yet to create.
+    pub(in crate::admission) fn check_holdable(&self, name: &str) -> Verdict {
+        self.check_name(ResourceKind::Volume, name, None)?;
+        if self.ownership(ResourceKind::Volume, name).is_some() { self.check_volume(name) } else { Ok(()) }
+    }
+
     fn service(&self, query: &mut String) -> Result<&'a Service, ApiError> {
         self.resolve(ResourceKind::Service, query)?;
         Ok(lookup::service(self.store, query)?)
@@ -323,4 +331,19 @@ impl<'a> ScopeCheck<'a, '_> {
         let mut objects = services.chain(networks).chain(volumes).chain(files);
         objects.try_for_each(|(kind, name)| self.check_name(kind, name, Some(stack)))
     }
+}
+
+pub fn hold_volumes(check: &ScopeCheck<'_, '_>, command: &mut HoldVolumes) -> Verdict {
+    command.volumes.iter().try_for_each(|name| check.check_holdable(name))
+}
+
+pub fn update_hold(check: &ScopeCheck<'_, '_>, command: &mut UpdateHold) -> Verdict {
+    let hold = check.store.hold(&command.id);
+    hold.filter(|it| it.volumes.keys().all(|name| check.check_holdable(name).is_ok()))
+        .map(drop)
+        .ok_or_else(ended_hold_error)
+}
+
+pub fn accept_mixed_data(check: &ScopeCheck<'_, '_>, command: &mut AcceptMixedData) -> Verdict {
+    check.resolve(ResourceKind::Service, &mut command.0)
 }

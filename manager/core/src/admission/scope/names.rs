@@ -123,9 +123,16 @@ impl<'a> ScopeCheck<'a, '_> {
     fn check_prefix(&self, kind: ResourceKind, name: &str, stack: Option<&str>) -> Verdict {
         let owner = stack.or_else(|| self.stack_for_name(name)).filter(|it| self.scope.allows_stack(it));
         let mut prefixes = Store::stack_prefixes(name).skip_while(|prefix| Some(*prefix) != owner);
-        let is_free =
-            prefixes.next().is_some() && !prefixes.any(|it| self.store.is_foreign_stack(self.scope, it));
+        let is_free = prefixes.next().is_some_and(|owner| {
+            !prefixes.any(|it| self.store.is_foreign_stack(self.scope, it) || self.is_reserved(it, owner))
+        });
         if is_free { Ok(()) } else { Err(self.name_error(kind, name, stack)) }
+    }
+
+    /// Whether `stack`, which need not exist yet, belongs to another account that has no access to `owner`.
+    fn is_reserved(&self, stack: &str, owner: &str) -> bool {
+        let mut scopes = self.store.operators().accounts().filter_map(|account| account.scope.as_ref());
+        !self.scope.allows_stack(stack) && scopes.any(|it| it.allows_stack(stack) && !it.allows_stack(owner))
     }
 
     /// The text does not depend on whether a foreign object has the name.

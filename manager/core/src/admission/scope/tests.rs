@@ -354,7 +354,8 @@ fn a_link_that_an_admin_added_stays_through_deployments() {
 
 fn volume_commands(name: &str) -> Vec<AnyCommand> {
     let (volume, node) = (|| name.to_owned(), node(1).id);
-    let access = |access| AccessVolume { volume: volume(), node, access, allows_readers: false }.into();
+    let access =
+        |access| AccessVolume { volume: volume(), node, access, allows_readers: false, hold: None }.into();
     let (max_pause, max_rate_bytes) = (None, None);
     vec![
         access(VolumeAccessKind::Import),
@@ -400,7 +401,14 @@ fn a_foreign_target_is_not_found_by_name_id_or_prefix() {
         commands.extend(volume_commands(name));
         let access = VolumeAccessKind::Export;
         commands.push(
-            AccessVolume { volume: name.to_owned(), node: node(1).id, access, allows_readers: false }.into(),
+            AccessVolume {
+                volume: name.to_owned(),
+                node: node(1).id,
+                access,
+                allows_readers: false,
+                hold: None,
+            }
+            .into(),
         );
         commands.push(SetBackups { volume: name.to_owned(), schedule: None }.into());
         commands.push(RecordBackup { volume: name.to_owned(), failure: None, inconsistency: None }.into());
@@ -440,7 +448,10 @@ fn commands_on_shared_objects_are_denied() {
     world.as_admin(set_host_path);
     world.assert_rejected("mount", service("shop_new", |it| mount_volume(it, "shop_data")));
     let (volume, access) = ("shop_data".to_owned(), VolumeAccessKind::Export);
-    world.assert_rejected("export", AccessVolume { volume, node: node(1).id, access, allows_readers: false });
+    world.assert_rejected(
+        "export",
+        AccessVolume { volume, node: node(1).id, access, allows_readers: false, hold: None },
+    );
 }
 
 #[test]

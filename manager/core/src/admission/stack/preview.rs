@@ -68,7 +68,8 @@ pub(super) fn admit(
     for service in &mut request.spec.services {
         service.labels.set_preview(Some(&name));
     }
-    Ok(Some(Preview { of, name, expires_at }))
+    let restored = current.filter(|_| ttl.is_zero()).and_then(|it| it.restored);
+    Ok(Some(Preview { of, name, expires_at, restored }))
 }
 
 /// A new preview must not adopt anything, because it would delete it at expiry.

@@ -110,6 +110,7 @@ impl DeploymentBuilder<'_, '_> {
         let networks = self.deploy_networks(old.networks.values().cloned().collect())?;
         let volumes = self.deploy_volumes(volumes)?;
         let files = self.restore_files(&old.files, &services);
+        self.restore_backups(&old.backups);
         // The restored specs already name their file versions, so no versions are passed.
         let services = self.deploy_services(services, &[])?;
         // A kept access rule may need a secret that the restored revision did not have.

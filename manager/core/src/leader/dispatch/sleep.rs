@@ -18,7 +18,7 @@ impl Dispatcher {
         }
     }
 
-    pub fn sleep_changed(&mut self, service: &Service, store: &Store) {
+    pub fn lifecycle_changed(&mut self, service: &Service, store: &Store) {
         self.mark_route_row(service, store);
         self.sleep_versions.insert(service.id, self.routes.pending_version());
     }

@@ -7,11 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use swarm_model::{
-    Dependency, DependencyCondition, DesiredState, NodeState, Service, ServiceId, Task, TaskState,
+    Dependency, DependencyCondition, DesiredState, Lifecycle, NodeState, Service, ServiceId, Task, TaskState,
     UpdateState,
 };
 
 use super::PlanDraft;
+use super::sleep::has_finished;
 use crate::leader::stacks::MAX_FAST_RESTARTS;
 use crate::observed::{Crash, ObservedState};
 use crate::orchestrator::{
@@ -49,7 +50,10 @@ impl WaitingDependants {
         let mut waits = DependencyWaits::default();
         for (name, dependency) in &service.spec.depends_on {
             let other = draft.store.service_by_name(name);
-            let unmet = unmet_reason(dependency, other.map(|other| &**other), plan, draft);
+            // Dependencies never stop a running task, so one that has gone meanwhile must not prevent a wake either.
+            let is_gone = || other.is_none_or(|it| it.lifecycle().is_off() || has_finished(it, draft.store));
+            let unmet = unmet_reason(dependency, other.map(|other| &**other), plan, draft)
+                .filter(|_| !(is_resuming(service, draft.store) && is_gone()));
             // If one log entry updated both services, the dependency's update goes first.
             let is_first = |other: &Service| other.version == service.version && is_updating(other);
             let first = match other.filter(|other| is_first(other)) {
@@ -170,7 +174,7 @@ fn unmet_reason(
             }
         }
     };
-    if other.spec.stopped {
+    if other.lifecycle() == Lifecycle::Stopped {
         return unmet.filter(|_| dependency.required).map(|_| "that service is stopped");
     }
     // An optional dependency is waited for only while it is still starting.
@@ -181,7 +185,7 @@ fn unmet_reason(
         |task: &Task| task.is_live() && !has_failed(task) && task.node.is_some_and(is_node_ready);
     let is_new = || tasks().next().is_none() && plan.desired_slots(other, store, observed) > 0;
     // An asleep dependency wakes with its dependant.
-    let is_in_progress = || other.is_asleep() || is_new() || tasks().any(is_starting);
+    let is_in_progress = || other.lifecycle() == Lifecycle::Asleep || is_new() || tasks().any(is_starting);
     unmet.filter(|_| dependency.required || is_in_progress())
 }
 
@@ -204,7 +208,7 @@ pub(super) fn dependency_forcing_restart<'s>(service: &'s Service, store: &Store
         },
     };
     // A wake starts new tasks, which need no restart for an earlier update.
-    let since = service.sleep_state.map_or(since, |state| since.max(state.since));
+    let since = since.max(service.last_transition().unwrap_or_default());
     let was_replaced = |name: &str| {
         let other = store.service_by_name(name)?;
         let update = other.update.as_ref().filter(|update| {
@@ -224,7 +228,7 @@ pub(super) fn dependency_forcing_restart<'s>(service: &'s Service, store: &Store
     let mut restarting = service.spec.depends_on.iter().filter(|(_, dependency)| dependency.restart);
     let (name, _) = restarting.find(|(name, _)| was_replaced(name).is_some())?;
     let runs = !service.spec.mode.is_job()
-        && !service.is_stopped_or_asleep()
+        && !service.lifecycle().stops_tasks()
         && store.tasks_of_service(service.id).any(|it| it.is_live());
     runs.then_some(name)
 }
@@ -247,4 +251,16 @@ fn is_updating(service: &Service) -> bool {
         | UpdateState::RollbackPaused
         | UpdateState::RollbackCompleted => false,
     })
+}
+
+/// Whether the cluster itself has stopped a task that ran the service's current spec.
+fn is_resuming(service: &Service, store: &Store) -> bool {
+    let has_run = |task: &Task| {
+        is_equivalent(service, task.revision)
+            && task.outcome.as_ref().is_none_or(|it| it.ran_since.is_some())
+            && !task.is_live()
+    };
+    service.sleep_state.is_some_and(|it| it.since > service.updated_at)
+        || service.desired_since() > service.updated_at
+            && store.tasks_of_service(service.id).any(|task| has_run(task))
 }

@@ -218,7 +218,7 @@ impl Planner {
 /// image of one that has slept.
 fn node_with_writable_layer(store: &Store, request: &PlacementRequest<'_>) -> Option<NodeId> {
     let service = store.service(request.service)?;
-    if !service.spec.keeps_identity() && service.sleep_state.is_none() || service.replicas() != 1 {
+    if !service.spec.keeps_identity() && service.last_transition().is_none() || service.replicas() != 1 {
         return None;
     }
     let last = store.last_task(service.id, SINGLE_REPLICA_SLOT)?;

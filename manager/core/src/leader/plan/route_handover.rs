@@ -44,8 +44,8 @@ fn awaits_replacement(replacement: &Service, plan: &PlanState, draft: &PlanDraft
     let tasks = || store.tasks_of_service(replacement.id).filter(|task| task.is_live());
     // Do not wait for a replacement that fits on no node: it may need the capacity that the removed service holds.
     let lacks_capacity = plan.is_stuck(replacement.id) && tasks().all(|task| task.node.is_none());
-    !replacement.is_stopped_or_asleep()
-        && replacement.spec.mode.slot_count() != Some(0)
+    !replacement.lifecycle().stops_tasks()
+        && !replacement.lifecycle().is_off()
         && !lacks_capacity
         && !tasks().any(|task| is_proven(task))
 }

@@ -123,7 +123,7 @@ impl Sleepers {
             let is_active = match self.usage.periods.get(&id) {
                 None if service.is_asleep() => true,
                 Some(_) if service.is_asleep() => self.active_at.contains_key(&id),
-                _ if service.spec.stopped || has_finished(service, store) => false,
+                _ if service.lifecycle().is_off() || has_finished(service, store) => false,
                 None => true,
                 Some(period) => {
                     let restarts = draft.observed.restart_counts.get(&id).copied().unwrap_or(0);
@@ -172,7 +172,7 @@ impl Planner {
     }
 
     /// Handles a service that fell asleep or woke, or that an operator wants to be awake.
-    pub fn sleep_changed(&mut self, service: &Service, store: &Store, now: Timestamp) {
+    pub fn lifecycle_changed(&mut self, service: &Service, store: &Store, now: Timestamp) {
         let sleepers = &mut self.sleepers;
         sleepers.next_check = Timestamp::ZERO;
         if service.is_asleep() {
@@ -215,7 +215,7 @@ impl Planner {
                 self.dirty_slots.invalidate(id);
                 self.dirty_services.insert(id);
             } else if !is_needed
-                && !service.is_stopped_or_asleep()
+                && !service.lifecycle().stops_tasks()
                 && sleepers.usage.periods.contains_key(&id)
                 && !has_finished(service, store)
             {
@@ -254,7 +254,7 @@ pub(super) fn woken_record(id: ServiceId, draft: &PlanDraft<'_>) -> Option<Servi
 }
 
 /// Whether the service has nothing left to run, like a completed migration. It neither sleeps nor keeps others awake.
-fn has_finished(service: &Service, store: &Store) -> bool {
+pub(super) fn has_finished(service: &Service, store: &Store) -> bool {
     let spec = &service.spec;
     if spec.schedule.is_some() {
         return false;
@@ -283,7 +283,7 @@ fn is_settled(service: &Service, plan: &PlanState, draft: &PlanDraft<'_>) -> boo
     let is_updating = (service.update.as_ref())
         .is_some_and(|it| !matches!(it.state, UpdateState::Completed | UpdateState::RollbackCompleted));
     // Tasks that a wake started run a version that was already monitored.
-    let has_woken = service.desired_since() > service.updated_at;
+    let has_woken = service.sleep_state.is_some_and(|it| it.since > service.updated_at);
     let monitor = if has_woken { Duration::ZERO } else { service.spec.update.monitor };
     let is_healthy = |task: &&Arc<Task>| {
         task.is_live()

@@ -37,7 +37,7 @@ impl StoppingDependants {
             }
         }
         let Some(record) =
-            store.service_record(id).filter(|it| it.removed || it.service.is_stopped_or_asleep())
+            store.service_record(id).filter(|it| it.removed || it.service.lifecycle().stops_tasks())
         else {
             return;
         };
@@ -110,7 +110,7 @@ fn may_still_run(observed: &ObservedState, task: &Task, service: &Service, now: 
 /// may be waiting for its volumes and ports.
 fn stops_in_order(record: &ServiceRecord, store: &Store) -> bool {
     if !record.removed {
-        return record.service.is_stopped_or_asleep();
+        return record.service.lifecycle().stops_tasks();
     }
     let stack = stack_of(&record.service.spec.labels).and_then(|name| store.stack(name));
     stack.is_some_and(|stack| stack.status.state == StackState::Removing)

@@ -26,7 +26,7 @@ pub(in crate::orchestrator) fn reconcile(
     if is_next_run_due(service, slots, builder) {
         return builder.rerun_job();
     }
-    if should_run(service) {
+    if has_current_run(service) {
         let missing = missing_slots(slots, done, input);
         advance_run(slots, missing, done.len() + input.clean_slots.len(), &target, may_create, builder);
     } else if let Some(update) = service.update.as_ref().filter(|it| it.state == UpdateState::Updating)
@@ -42,7 +42,7 @@ pub(in crate::orchestrator) fn reconcile(
 }
 
 /// Whether the current revision should run. A scheduled job waits for its scheduled time.
-fn should_run(service: &Service) -> bool {
+fn has_current_run(service: &Service) -> bool {
     let last = service.update.as_ref().map(|update| update.to_revision);
     service.spec.schedule.is_none() || last == Some(service.revision)
 }

@@ -86,6 +86,7 @@ impl World {
             replaced_spec: None,
             is_unwritten: false,
             sleep_state: None,
+            suspension: None,
         };
         Self {
             now: START,

@@ -85,6 +85,7 @@ fn rewind_task(task: &mut Task, latest: Timestamp) {
 fn rewind_service(service: &mut Service, now: Timestamp) {
     service.created_at = service.created_at.min(now);
     service.updated_at = service.updated_at.min(now);
+    service.suspension.iter_mut().for_each(|it| it.since = it.since.min(now));
     if let Some(state) = &mut service.sleep_state {
         state.since = state.since.min(now);
     }

@@ -158,7 +158,7 @@ impl Store {
         {
             Arc::make_mut(&mut record.service).sleep_state = Some(SleepState { is_asleep, since: stamp.at });
         }
-        StoreChange::Sleep(id)
+        StoreChange::Lifecycle(id)
     }
 
     pub(super) fn remove_service(&mut self, stamp: EntryStamp, id: ServiceId) -> Result {

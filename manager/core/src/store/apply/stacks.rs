@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use swarm_model::{
-    FileKey, PortSpec, RevisionOutcome, Service, ServiceId, Stack, StackRevision, StackState, StackStatus,
-    Timestamp, UpdateState, UpdateStatus,
+    FileKey, PortSpec, Preview, RestoredPreview, RevisionOutcome, Service, ServiceId, Stack, StackRevision,
+    StackState, StackStatus, Timestamp, UpdateState, UpdateStatus,
 };
 
 use super::{ApplyError, EntryStamp, Result, StoreChange, check_version};
@@ -27,6 +27,7 @@ impl Store {
         let current = self.stack(&name).map_or(0, |stack| stack.version);
         check_version(base, current)?;
         self.refresh_rollback_revision(&name);
+        self.record_backup_schedules(&name);
         let records_history = self.state_format() >= Stack::HISTORY_FORMAT;
         if records_history {
             self.record_revision_outcomes(&name, &status);
@@ -74,6 +75,19 @@ impl Store {
         // The kinds depend on the new revision, which was not stored when the parts were applied.
         self.record_kinds_where(|it| stack_of(&it.spec.labels) == Some(&name));
         Ok(StoreChange::Stack(changes))
+    }
+
+    /// Stores the stack's backup schedules in its current revision, before the next deployment changes them.
+    fn record_backup_schedules(&mut self, name: &String) {
+        let schedules = self.volumes().filter_map(|it| Some((&it.name, it.backups.as_ref()?)));
+        let own = schedules.filter(|(_, it)| it.declared_by.as_ref() == Some(name));
+        let backups = own.map(|(volume, it)| (volume.clone(), it.clone())).collect();
+        if self.state_format() >= 15
+            && let Some(stack) = self.tables.stacks.get_mut(name).map(Arc::make_mut)
+            && let Some(revision) = stack.revisions.get_mut(&stack.revision)
+        {
+            Arc::make_mut(revision).backups = backups;
+        }
     }
 
     /// Stores in each stack revision how its deployment ended, before the `next` status overwrites that information.
@@ -193,10 +207,20 @@ impl Store {
         Ok(StoreChange::Stack(Vec::new()))
     }
 
-    pub(super) fn renew_preview(&mut self, name: &String, expires_at: Timestamp) -> Result {
+    fn preview_mut(&mut self, name: &String) -> Result<&mut Preview> {
         let stack = self.tables.stacks.get_mut(name).filter(|it| it.status.state != StackState::Removing);
-        let preview = stack.and_then(|stack| Arc::make_mut(stack).preview.as_mut());
-        preview.ok_or(ApplyError::NotFound("preview"))?.expires_at = expires_at;
+        stack.and_then(|stack| Arc::make_mut(stack).preview.as_mut()).ok_or(ApplyError::NotFound("preview"))
+    }
+
+    pub(super) fn renew_preview(&mut self, name: &String, expires_at: Timestamp) -> Result {
+        let preview = self.preview_mut(name)?;
+        preview.restored.take_if(|_| preview.expires_at != expires_at);
+        preview.expires_at = expires_at;
+        Ok(StoreChange::Stack(Vec::new()))
+    }
+
+    pub(super) fn expire_preview(&mut self, name: &String) -> Result {
+        self.preview_mut(name)?.restored.iter_mut().for_each(|it| *it = RestoredPreview::Expired);
         Ok(StoreChange::Stack(Vec::new()))
     }
 

@@ -248,6 +248,7 @@ mod tests {
             replaced_spec: None,
             is_unwritten: false,
             sleep_state: None,
+            suspension: None,
         };
         let task = |slot: u16| {
             let offset = Cluster::FIRST_TASK_OFFSET + slot;

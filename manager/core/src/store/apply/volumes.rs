@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use swarm_model::{
-    BackupSchedule, DataOwner, FallbackFile, FallbackFiles, NodeId, ServiceSpec, TaskId, TrashTerms, Volume,
+    BackupSchedule, DataOwner, FallbackFile, FallbackFiles, NodeId, ServiceSpec, TrashTerms, Volume,
     VolumeScope,
 };
 
@@ -16,9 +16,20 @@ impl Store {
         self.state_format() >= 3
     }
 
-    pub(super) fn create_volume(&mut self, stamp: EntryStamp, volume: Volume) -> Result {
-        if self.volume(&volume.name).is_some() {
-            return Err(ApplyError::NameTaken(volume.name));
+    /// Whether a new volume may take the name before the nodes have deleted the data, which nobody can recover.
+    pub fn can_recreate(&self, old: &Volume) -> bool {
+        self.state_format() >= 15 && old.removed && old.pending_trash.is_empty() && old.host_path.is_none()
+    }
+
+    pub(super) fn create_volume(&mut self, stamp: EntryStamp, mut volume: Volume) -> Result {
+        match self.volume(&volume.name) {
+            // The nodes still delete the earlier volume's data, as stale copies of the new one.
+            Some(old) if self.can_recreate(old) && volume.scope == VolumeScope::Single => {
+                (volume.nodes, volume.stale_copies) = (old.nodes.clone(), old.nodes.clone());
+                volume.owner = DataOwner { node: None, epoch: stamp.index };
+            }
+            Some(_) => return Err(ApplyError::NameTaken(volume.name)),
+            None => {}
         }
         let name = volume.name.clone();
         self.tables.volumes.put(Arc::new(Volume { version: stamp.index, created_at: stamp.at, ..volume }));
@@ -164,7 +175,11 @@ impl Store {
         let known = volume.nodes.iter().copied().filter(|node| self.tables.nodes.contains_key(node));
         volume.nodes = known.collect();
         self.remove_if_deleted(&name);
-        Ok(StoreChange::Volumes(vec![name]))
+        if self.holds().len() == 0 {
+            return Ok(StoreChange::Volumes(vec![name]));
+        }
+        self.edit_holds(|hold| hold.volumes.retain(|held, _| *held != name));
+        Ok(StoreChange::Several(vec![StoreChange::Volumes(vec![name]), StoreChange::Holds]))
     }
 
     /// Records that `node` has deleted its stale copy of the volume.
@@ -244,45 +259,6 @@ impl Store {
             }
         }
         Ok(StoreChange::Volumes(names))
-    }
-
-    /// Cancels all pending volume deletions and moves after a recovery, because the recovered state may be outdated and
-    /// the copies to be deleted may by now be the only remaining data.
-    pub fn cancel_volume_deletions(&mut self) {
-        let has_pending_deletion =
-            |it: &&Arc<Volume>| it.removed || it.moving.is_some() || !it.stale_copies.is_empty();
-        let names: Vec<String> =
-            self.volumes().filter(has_pending_deletion).map(|volume| volume.name.clone()).collect();
-        for name in names {
-            match self.tables.volumes.get_mut(&name) {
-                Some(volume) if !volume.removed => {
-                    let volume = Arc::make_mut(volume);
-                    volume.moving = None;
-                    volume.stale_copies.clear();
-                    volume.pending_trash.clear();
-                }
-                Some(_) | None => drop(self.tables.volumes.remove_row(&name)),
-            }
-        }
-    }
-
-    /// After a restore from a backup, marks the volumes that may have failed over to a warm copy since. Returns the
-    /// tasks that must stop, because the old owner would run them again on outdated data.
-    pub fn mark_owners_unverified(&mut self) -> BTreeSet<TaskId> {
-        let copied =
-            self.volumes().filter(|it| self.state_format() >= 13 && it.active_copies().next().is_some());
-        let copied: Vec<(String, Option<NodeId>)> =
-            copied.map(|it| (it.name.clone(), it.owner.node)).collect();
-        let mut writers = BTreeSet::new();
-        for (name, owner) in copied {
-            if let Some(owner) = owner {
-                writers.extend(self.writers_on(owner, vec![name.as_str()]).map(|task| task.id));
-            }
-            if let Some(volume) = self.tables.volumes.get_mut(&name) {
-                Arc::make_mut(volume).owner_unverified = true;
-            }
-        }
-        writers
     }
 
     fn remove_if_deleted(&mut self, name: &str) {

@@ -59,6 +59,10 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
         | Action::SetAsleep { .. }
         | Action::SetFallbackFiles { .. }
         | Action::RecordStart { .. }
+        | Action::CreateHold(_)
+        | Action::UpdateHold { .. }
+        | Action::RemoveHold { .. }
+        | Action::ExpirePreview { .. }
         | Action::ForgetTask { .. }
         | Action::ForgetService { .. }
         | Action::ForgetStack { .. }

@@ -35,7 +35,9 @@ fn old_rows_of_every_table_decode_without_loss() {
         last_network_number,
         stacks,
         certificates,
+        holds,
     } = Tables::default();
+    check_rows(&holds, "holds");
     check_rows(&clock, "clock");
     check_rows(&cluster, "cluster");
     check_rows(&format, "format");

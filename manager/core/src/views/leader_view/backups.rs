@@ -1,5 +1,6 @@
 //! Decides from when a volume's backup schedule runs, and how old its last backup is.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_model::{Timestamp, Volume};
@@ -7,6 +8,17 @@ use swarm_model::{Timestamp, Volume};
 use super::LeaderView;
 
 impl LeaderView<'_> {
+    /// Omits the volumes whose data may be outdated or is being replaced, because their backups would push out better ones.
+    pub fn volumes_to_back_up(&self) -> Vec<Arc<Volume>> {
+        let is_held =
+            |volume: &Volume| self.store.holds().any(|hold| hold.volumes.contains_key(&volume.name));
+        let scheduled = self.store.volumes().filter(|it| it.backups.is_some() && !it.removed && !is_held(it));
+        scheduled
+            .filter(|it| !self.observed.volumes.may_be_outdated(it) && self.is_ready_for_backups(it))
+            .cloned()
+            .collect()
+    }
+
     /// Whether the volume has a schedule that does not wait for the volume's first data.
     pub fn is_ready_for_backups(&self, volume: &Volume) -> bool {
         volume

@@ -39,15 +39,10 @@ impl LeaderView<'_> {
         }
         // Use the task's own revision, as its failover policy may differ, e.g. if it started without a write lease.
         let spec = service.revisions.get(&task.revision).unwrap_or(&service.spec);
-        if let Some(reason) =
-            self.store.single_node_volumes(spec).find_map(|volume| self.outdated_volume_reason(volume))
-        {
+        if let Some(reason) = self.missing_data_reason(service, task.revision, task.slot) {
             return Some(reason);
         }
-        let Some(node) = self.store.node(owner) else {
-            let reason = self.removed_node_reason(spec, task.slot);
-            return self.with_last_resort_remedies(reason, spec, task.slot);
-        };
+        let node = self.store.node(owner)?;
         let hostname = &node.engine.hostname;
         let is_down = self.observed.fleet.state(owner) == NodeState::Down;
         if is_down && task.node.is_some() && self.observed.fleet.may_serve(owner) {
@@ -85,6 +80,19 @@ impl LeaderView<'_> {
             reason.inactive_node = Some(owner);
         }
         self.with_last_resort_remedies(reason, spec, task.slot)
+    }
+
+    /// Explains that the slot's data is outdated, or was on a node that has been removed.
+    pub fn missing_data_reason(&self, service: &Service, revision: u64, slot: u32) -> Option<BlockReason> {
+        let spec = service.revisions.get(&revision).unwrap_or(&service.spec);
+        self.store.single_node_volumes(spec).find_map(|volume| self.outdated_volume_reason(volume)).or_else(
+            || {
+                self.store
+                    .data_node(service, revision, slot)
+                    .filter(|owner| self.store.node(*owner).is_none())?;
+                self.with_last_resort_remedies(self.removed_node_reason(spec, slot), spec, slot)
+            },
+        )
     }
 
     /// Explains that another node has newer data of the volume than its owner, if that is the case.

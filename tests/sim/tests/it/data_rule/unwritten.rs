@@ -36,7 +36,9 @@ fn only_storage_that_may_have_data_pins_a_service() {
             world.run_for(Duration::from_secs(30));
             if history == "imported" {
                 let (volume, access) = ("data".to_owned(), VolumeAccessKind::Import);
-                world.command(AccessVolume { volume, node, access, allows_readers: false }).unwrap();
+                world
+                    .command(AccessVolume { volume, node, access, allows_readers: false, hold: None })
+                    .unwrap();
             }
             let mut repaired = spec(kind, true);
             if is_drained {

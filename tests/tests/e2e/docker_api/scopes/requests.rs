@@ -286,6 +286,13 @@ fn volumes(method: &str, target: &Objects) -> Vec<Case> {
         "SetBackups" => case!(Rejected, SetBackupsRequest, name: name),
         "RecordBackup" => case!(Rejected, RecordBackupRequest, name: name),
         "PlanRestore" => case!(Rejected, PlanRestoreRequest, name: name, node: node),
+        "Hold" => {
+            case!(Rejected, HoldVolumesRequest, id: "1".to_owned(), operation: v1::VolumeOperation::Restore.into(), volumes: vec![name.clone()])
+        }
+        "UpdateHold" => {
+            case!(Rejected, UpdateHoldRequest, id: "1".to_owned(), event: v1::HoldEvent::Finish.into())
+        }
+        "AcceptMixedData" => case!(Rejected, AcceptMixedDataRequest, service: target.name("web")),
         "FinishRestore" => case!(Rejected, FinishRestoreRequest, name: name, node: node),
         _ => return Vec::new(),
     }]

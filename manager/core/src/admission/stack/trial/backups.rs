@@ -1,8 +1,8 @@
-//! The backup schedules that a stack's Compose files declare. Revisions omit them, so a rollback changes none.
+//! The backup schedules that a stack's Compose files declare.
 
 use std::collections::BTreeMap;
 
-use swarm_model::{BackupLocation, BackupSchedule, FieldValue, Volume};
+use swarm_model::{BackupLocation, BackupSchedule, FieldValue, FirstBackup, Volume};
 
 use super::DeploymentBuilder;
 use crate::admission::CommandSubject;
@@ -18,13 +18,40 @@ impl DeploymentBuilder<'_, '_> {
     ) -> Result<(), ApiError> {
         for name in volumes {
             let Some(volume) = self.store.volume(name).cloned() else { continue };
-            self.deploy_schedule(&volume, declared.remove(name))
+            self.deploy_schedule(&volume, declared.remove(name), false)
                 .map_err(|error| error.for_object(ResourceKind::Volume, name))?;
         }
         Ok(())
     }
 
-    fn deploy_schedule(&mut self, volume: &Volume, wanted: Option<BackupSchedule>) -> Result<(), ApiError> {
+    /// Restores the schedules of an earlier revision. A rollback turns no backups off, leaves the schedules that an operator
+    /// has set, and does not fail for a schedule.
+    pub fn restore_backups(&mut self, schedules: &BTreeMap<String, BackupSchedule>) {
+        for (name, schedule) in schedules {
+            let is_declared =
+                |it: &Volume| !it.removed && it.backups.as_ref().is_none_or(|it| it.declared_by.is_some());
+            let Some(volume) = self.store.volume(name).filter(|it| is_declared(it)).cloned() else {
+                continue;
+            };
+            // The backups that the location already has are this volume's own, if this schedule made them.
+            let is_own = schedule.first_backup.is_none()
+                && !schedule.is_paused
+                && volume.created_at <= schedule.last_success_at;
+            if let Err(error) = self.deploy_schedule(&volume, Some(schedule.clone()), is_own) {
+                self.warnings.push(format!(
+                    "cannot restore the backup schedule of volume {name}: {}",
+                    swarm_errors::chain(&error)
+                ));
+            }
+        }
+    }
+
+    fn deploy_schedule(
+        &mut self,
+        volume: &Volume,
+        wanted: Option<BackupSchedule>,
+        owns_location: bool,
+    ) -> Result<(), ApiError> {
         let (name, current) = (&volume.name, volume.backups.as_ref());
         let author = current.and_then(|it| it.declared_by.as_ref());
         let is_ours = author == Some(&self.stack);
@@ -58,12 +85,17 @@ impl DeploymentBuilder<'_, '_> {
                 "new backups of volume {name} are not encrypted, because the Compose files have no encrypt_to"
             ));
         }
-        self.report_schedule_change(name, current, wanted.as_ref());
         let stack = self.stack.clone();
         let schedule =
             wanted.map(|it| self.with_admission(|admission| admission.declare_schedule(volume, it, stack)));
-        let action =
-            Action::SetBackups { volume: name.clone(), schedule: schedule.transpose()?.map(Box::new) };
+        let mut schedule = schedule.transpose()?.map(Box::new);
+        if let Some(first) =
+            schedule.as_mut().and_then(|it| it.first_backup.as_mut()).filter(|_| owns_location)
+        {
+            *first = FirstBackup::Unconditional;
+        }
+        self.report_schedule_change(name, current, schedule.as_deref());
+        let action = Action::SetBackups { volume: name.clone(), schedule };
         self.add_action(action, &CommandSubject::Volume(name.clone()))
     }
 

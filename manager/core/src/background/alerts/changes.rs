@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use swarm_manager_core::api::{ClusterOverview, Problem};
+use crate::api::{ClusterOverview, Problem};
 use swarm_model::{AnnouncedProblem, NodeState};
 
-use super::alert::Alert;
+use super::Alert;
 
 /// A problem must be present, or absent, for this long before the change is sent.
 const DEBOUNCE_TIME: Duration = Duration::from_secs(5);
@@ -45,12 +45,12 @@ struct SeenInterval {
 }
 
 impl ProblemTracker {
-    pub fn compute_changes<'a>(
+    pub fn compute_changes(
         &mut self,
-        status: &AlertInputs<'a>,
-        announced: &'a BTreeMap<String, AnnouncedProblem>,
+        status: &AlertInputs<'_>,
+        announced: &BTreeMap<String, AnnouncedProblem>,
         now: Duration,
-    ) -> Vec<Alert<'a>> {
+    ) -> Vec<Alert> {
         if !status.all_nodes_known && now < REDISCOVERY_TIME {
             self.0.clear();
             return Vec::new();
@@ -70,19 +70,19 @@ impl ProblemTracker {
             now >= due && status.all_nodes_known && !status.degraded_services.contains(id)
         };
         let resolved = announced.iter().filter(|(id, _)| is_resolved(id));
-        let resolved = resolved.map(|(id, sent)| Alert::Resolved { id, sent });
-        problems.filter(is_new).map(Alert::Firing).chain(resolved).collect()
+        let resolved = resolved.map(|(id, sent)| Alert::resolved(id, sent));
+        problems.filter(is_new).map(Alert::firing).chain(resolved).collect()
     }
 }
 
 #[cfg(test)]
-pub mod tests {
-    use swarm_manager_core::api::Subject;
+mod tests {
+    use crate::api::Subject;
     use swarm_model::{ObjectKind, Timestamp};
 
     use super::*;
 
-    pub fn problem(id: &str) -> Problem {
+    fn problem(id: &str) -> Problem {
         Problem::new(
             id.to_owned(),
             Subject { kind: ObjectKind::Service, id: "1".to_owned(), name: "web".to_owned() },
@@ -92,7 +92,7 @@ pub mod tests {
         )
     }
 
-    pub fn announced_problem(is_warning: bool) -> AnnouncedProblem {
+    fn announced_problem(is_warning: bool) -> AnnouncedProblem {
         AnnouncedProblem { title: "node n1: down".to_owned(), is_warning, labels: BTreeMap::new() }
     }
 
@@ -110,7 +110,7 @@ pub mod tests {
                 degraded_services: facts.contains("degraded").then(|| "a".to_owned()).into_iter().collect(),
             };
             let changes = tracker.compute_changes(&status, &announced, Duration::from_secs(*seconds));
-            let name = |it: &Alert<'_>| if matches!(it, Alert::Firing(_)) { "firing" } else { "resolved" };
+            let name = |it: &Alert| if matches!(it, Alert::Firing(_)) { "firing" } else { "resolved" };
             let found: String = changes.iter().map(name).collect();
             assert_eq!(found, *expected, "after {seconds} s");
         }

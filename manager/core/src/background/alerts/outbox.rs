@@ -4,17 +4,17 @@
 //! after all other alerts, in messages of half the size, until an alert that is rejected alone gets its own backoff.
 //! A message can also cause a temporary failure, so repeated ones have both effects.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
-use std::mem::{Discriminant, discriminant};
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem::discriminant;
 use std::time::Duration;
 
-use swarm_manager_core::api::{Problem, RecordAlertDelivery};
-use swarm_model::{AlertFormat, AnnouncedProblem};
+use swarm_model::{AlertFormat, AnnouncedProblem, Secret};
 
-use super::alert::{Alert, title};
-use super::webhook::{Delivery, Verdict, Webhook};
-use super::{alertmanager, message};
+use super::{Alert, SentAlerts, Verdict};
+use crate::api::{Problem, RecordAlertDelivery};
 
+/// The interval at which Alertmanager gets each announced problem again.
+const REPEAT_INTERVAL: Duration = Duration::from_mins(1);
 const MIN_BACKOFF: Duration = Duration::from_secs(2);
 const MAX_BACKOFF: Duration = Duration::from_mins(5);
 const MAX_RETRY_AFTER: Duration = Duration::from_hours(1);
@@ -36,8 +36,9 @@ pub struct ReceiverState<'a> {
     pub failure: Option<&'a str>,
 }
 
-pub struct Outbox<'w> {
-    webhook: &'w Webhook,
+pub struct Outbox {
+    url: Secret,
+    format: AlertFormat,
     temporary_failures: u32,
     retry_at: Duration,
     was_failing: bool,
@@ -50,7 +51,7 @@ pub struct Outbox<'w> {
 /// The problem's ID, and whether the alert resolves it.
 type AlertKey = (String, bool);
 
-fn key(alert: &Alert<'_>) -> AlertKey {
+fn key(alert: &Alert) -> AlertKey {
     (alert.id().to_owned(), matches!(alert, Alert::Resolved { .. }))
 }
 
@@ -70,10 +71,15 @@ fn backoff(earlier_failures: u32) -> Duration {
     MIN_BACKOFF.saturating_mul(2_u32.saturating_pow(earlier_failures)).min(MAX_BACKOFF)
 }
 
-impl<'w> Outbox<'w> {
-    pub fn new(webhook: &'w Webhook) -> Self {
+impl Outbox {
+    pub(super) fn is_for(&self, url: &Secret, format: AlertFormat) -> bool {
+        self.url == *url && self.format == format
+    }
+
+    pub fn new(url: Secret, format: AlertFormat) -> Self {
         Self {
-            webhook,
+            url,
+            format,
             temporary_failures: 0,
             retry_at: Duration::ZERO,
             was_failing: false,
@@ -86,10 +92,10 @@ impl<'w> Outbox<'w> {
     pub fn next_alerts<'a>(
         &mut self,
         state: ReceiverState<'a>,
-        changes: Vec<Alert<'a>>,
+        changes: Vec<Alert>,
         problems: impl Iterator<Item = &'a Problem>,
         now: Duration,
-    ) -> Vec<Alert<'a>> {
+    ) -> Vec<Alert> {
         // A successful test message clears the failure, which ends every backoff.
         if std::mem::replace(&mut self.was_failing, state.failure.is_some()) && state.failure.is_none() {
             self.retry_at = now;
@@ -103,31 +109,31 @@ impl<'w> Outbox<'w> {
         pending.extend(repeats);
         let mut capacity = MAX_ANNOUNCED_PROBLEMS.saturating_sub(state.announced.len());
         let is_new =
-            |alert: &Alert<'_>| matches!(alert, Alert::Firing(it) if !state.announced.contains_key(&it.id));
+            |alert: &Alert| matches!(alert, Alert::Firing(it) if !state.announced.contains_key(&it.id));
         pending.retain(|alert| capacity > 0 || !is_new(alert));
         if pending.is_empty() && state.failure.is_some() {
             pending.push(Alert::Recovered);
         }
-        let keys: HashSet<_> = pending.iter().map(key).collect();
+        let keys: BTreeSet<_> = pending.iter().map(key).collect();
         self.rejections.retain(|key, _| keys.contains(key));
         self.sent_at.retain(|id, _| state.announced.contains_key(id));
         if now < self.retry_at {
             return Vec::new();
         }
         let (candidates, max_alerts) = self.candidates(pending, now);
-        let (mut alerts, mut counts) = (Vec::new(), HashMap::<Discriminant<Alert<'a>>, usize>::new());
+        let mut alerts = Vec::new();
         for alert in candidates {
             let is_repeat = matches!(alert, Alert::Repeated { .. });
             let limit = if is_repeat { MAX_REPEATS_PER_MESSAGE } else { MAX_CHANGES_PER_MESSAGE };
-            let count = counts.entry(discriminant(&alert)).or_default();
-            if *count == limit || (is_new(&alert) && capacity == 0) {
+            if alerts.iter().filter(|it| discriminant(*it) == discriminant(&alert)).count() == limit
+                || (is_new(&alert) && capacity == 0)
+            {
                 continue;
             }
-            *count += 1;
+
             capacity -= usize::from(is_new(&alert));
             alerts.push(alert);
-            if alerts.len() > 1 && (alerts.len() > max_alerts || !message::fits(self.webhook, &alerts)) {
-                alerts.pop();
+            if alerts.len() >= max_alerts {
                 break;
             }
         }
@@ -138,26 +144,31 @@ impl<'w> Outbox<'w> {
     fn due_repeats<'a>(
         &self,
         state: ReceiverState<'a>,
-        changes: &[Alert<'a>],
+        changes: &[Alert],
         problems: impl Iterator<Item = &'a Problem>,
         now: Duration,
-    ) -> Vec<Alert<'a>> {
-        if self.webhook.format != AlertFormat::Alertmanager {
+    ) -> Vec<Alert> {
+        if self.format != AlertFormat::Alertmanager {
             return Vec::new();
         }
-        let changed: HashSet<_> = changes.iter().map(Alert::id).collect();
-        let causes: HashMap<_, _> = problems.map(|it| (it.id.as_str(), it.cause.as_str())).collect();
-        let is_due =
-            |id: &str| self.sent_at.get(id).is_none_or(|at| now >= *at + alertmanager::REPEAT_INTERVAL);
+        let changed: BTreeSet<_> = changes.iter().map(Alert::id).collect();
+        let causes: BTreeMap<_, _> = problems.map(|it| (it.id.as_str(), it.cause.as_str())).collect();
+        let is_due = |id: &str| self.sent_at.get(id).is_none_or(|at| now >= *at + REPEAT_INTERVAL);
         let due = state.announced.iter().filter(|(id, _)| is_due(id) && !changed.contains(id.as_str()));
         let cause = |id: &str| causes.get(id).copied().unwrap_or_default();
-        let mut due: Vec<_> = due.map(|(id, sent)| Alert::Repeated { id, sent, cause: cause(id) }).collect();
+        let mut due: Vec<_> = due
+            .map(|(id, sent)| Alert::Repeated {
+                id: id.clone(),
+                sent: sent.clone(),
+                cause: cause(id).to_owned(),
+            })
+            .collect();
         due.sort_by_key(|alert| self.sent_at.get(alert.id()).copied());
         due
     }
 
     /// Returns the alerts that were never rejected or else those to retry, and how many may share a message.
-    fn candidates<'a>(&self, pending: Vec<Alert<'a>>, now: Duration) -> (Vec<Alert<'a>>, usize) {
+    fn candidates(&self, pending: Vec<Alert>, now: Duration) -> (Vec<Alert>, usize) {
         let (mut fresh, mut due) = (Vec::new(), Vec::new());
         for alert in pending {
             match self.rejections.get(&key(&alert)) {
@@ -170,21 +181,29 @@ impl<'w> Outbox<'w> {
         let Some(first) = first.filter(|_| fresh.is_empty()) else { return (fresh, usize::MAX) };
         let group = |it: &Rejection| (it.count, it.retry_at, it.max_alerts);
         let same_message = due.iter().filter(|(rejection, _)| group(rejection) == group(first));
-        (same_message.map(|(_, alert)| *alert).collect(), first.max_alerts)
+        (same_message.map(|(_, alert)| alert.clone()).collect(), first.max_alerts)
     }
 
     /// Processes the result of sending `alerts`. Returns the change to the replicated state, if there is one.
     pub fn finish(
         &mut self,
         state: ReceiverState<'_>,
-        alerts: &[Alert<'_>],
-        delivery: &Delivery,
+        alerts: &[Alert],
+        sent: SentAlerts,
         now: Duration,
     ) -> Option<RecordAlertDelivery> {
-        let mut record = self.webhook.delivery_record(Some(self.webhook.describe_failure(delivery)));
+        let (alerts, url, format) = (&alerts[..sent.count], self.url.clone(), self.format);
+        let mut record = RecordAlertDelivery {
+            url,
+            format,
+            firing: BTreeMap::new(),
+            resolved: Vec::new(),
+            failure: Some(sent.failure),
+        };
         let earlier_failures = std::mem::take(&mut self.temporary_failures);
-        match delivery.verdict {
+        match sent.verdict {
             Verdict::Accepted => {
+                record.firing = sent.firing;
                 alerts.iter().for_each(|alert| self.accept(alert, &mut record, now));
                 self.rejections.values_mut().for_each(|it| it.has_accepted_other = true);
                 record.failure = self.rejections.values().next().map(|it| it.failure.clone());
@@ -207,26 +226,18 @@ impl<'w> Outbox<'w> {
         (!is_unchanged || record.failure.as_deref() != state.failure).then_some(record)
     }
 
-    fn accept(&mut self, alert: &Alert<'_>, record: &mut RecordAlertDelivery, now: Duration) {
+    fn accept(&mut self, alert: &Alert, record: &mut RecordAlertDelivery, now: Duration) {
         self.rejections.remove(&key(alert));
         self.sent_at.insert(alert.id().to_owned(), now);
-        match alert {
-            Alert::Firing(problem) => {
-                let has_labels = self.webhook.format == AlertFormat::Alertmanager;
-                let labels = has_labels.then(|| alertmanager::labels(self.webhook.cluster, problem));
-                let (title, labels) = (title(problem), labels.unwrap_or_default());
-                let sent = AnnouncedProblem { title, is_warning: problem.is_warning, labels };
-                record.firing.insert(problem.id.clone(), sent);
-            }
-            Alert::Resolved { id, .. } => record.resolved.push((*id).to_owned()),
-            Alert::Repeated { .. } | Alert::Recovered | Alert::Test => {}
+        if let Alert::Resolved { id, .. } = alert {
+            record.resolved.push(id.clone());
         }
     }
 
     fn reject(
         &mut self,
         state: ReceiverState<'_>,
-        alerts: &[Alert<'_>],
+        alerts: &[Alert],
         record: &mut RecordAlertDelivery,
         now: Duration,
     ) {

@@ -1,0 +1,49 @@
+//! The lifecycle of services, and the holds of volumes.
+
+use swarm_model::{HoldEvent, Lifecycle, VolumeOperation};
+
+use super::{ConvertError, WireField};
+use crate::v1 as wire;
+
+enums! {
+    Lifecycle: "lifecycle" {
+        Running, Stopped, ScaledToZero, Asleep, Scheduled, Held, WaitingForDependency, Expired, RestoringVolume,
+        ImportingVolume, MovingVolume, MixedData,
+    };
+    VolumeOperation: "volume operation" { Restore, Import, Undo };
+    HoldEvent: "hold event" { Renew, Replacing, Replaced, StreamEnded, Finish };
+}
+
+/// Older managers send no lifecycle, and newer ones may send an unknown one.
+pub(super) fn read(number: i32, is_stopped: bool, is_asleep: bool) -> Lifecycle {
+    match Lifecycle::from_wire(number, "lifecycle") {
+        Ok(lifecycle) => lifecycle,
+        Err(_) if is_stopped => Lifecycle::Stopped,
+        Err(_) if is_asleep => Lifecycle::Asleep,
+        Err(_) => Lifecycle::Running,
+    }
+}
+
+impl wire::Service {
+    pub fn current_lifecycle(&self) -> Lifecycle {
+        read(self.lifecycle, self.spec.as_ref().is_some_and(|spec| spec.stopped), self.asleep)
+    }
+}
+
+impl wire::ServiceSummary {
+    pub fn current_lifecycle(&self) -> Lifecycle {
+        read(self.lifecycle, false, self.asleep)
+    }
+}
+
+impl wire::HoldVolumesRequest {
+    pub fn checked_operation(&self) -> Result<VolumeOperation, ConvertError> {
+        WireField::from_wire(self.operation, "operation")
+    }
+}
+
+impl wire::UpdateHoldRequest {
+    pub fn checked_event(&self) -> Result<HoldEvent, ConvertError> {
+        WireField::from_wire(self.event, "event")
+    }
+}

@@ -1,0 +1,133 @@
+//! Keeps services stopped while a command replaces several volumes. See ADR 43.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use swarm_model::{Lifecycle, VolumeHold};
+use swarm_proto::v1;
+use tokio::time::sleep;
+
+use crate::cli::WaitArgs;
+use crate::client::Client;
+use crate::failure::{Failure, FailureCode, Result};
+use crate::services::reruns::RunOutcome;
+use crate::services::{self, control};
+use crate::task_stream::undo::UNDO_ID;
+use crate::{older_managers, progress};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+pub struct Hold<'a> {
+    client: &'a Client,
+    /// The services that may run a task with the volumes.
+    pub services: Vec<String>,
+    /// Those of `services` whose tasks have failed. The new data may repair them.
+    failed: Vec<String>,
+    wait: WaitArgs,
+    /// `None` if the cluster has no holds yet. The services are then stopped through their specs.
+    id: Option<String>,
+}
+
+impl<'a> Hold<'a> {
+    pub async fn plan(client: &'a Client, users: &BTreeSet<&String>, timeout: Duration) -> Result<Self> {
+        let (mut services, mut failed) = (Vec::new(), Vec::new());
+        for service in &client.list_services().await? {
+            let Some(spec) = service.spec.as_ref().filter(|spec| !spec.stopped && users.contains(&spec.name))
+            else {
+                continue;
+            };
+            // Starting a service that has completed, e.g. a migration, would run it again.
+            let tasks = client.tasks_of(&service.id).await?;
+            if spec.schedule.is_some() || RunOutcome::from_tasks(service, &tasks) != RunOutcome::Completed {
+                services.push(spec.name.clone());
+                let has_failed = service.current_lifecycle() == Lifecycle::Running
+                    && tasks.iter().all(v1::Task::has_ended);
+                failed.extend(has_failed.then(|| spec.name.clone()));
+            }
+        }
+        let id = older_managers::has_format(client, VolumeHold::FORMAT).await?.then(|| UNDO_ID.clone());
+        Ok(Self { client, services, failed, wait: WaitArgs { detach: false, quiet: false, timeout }, id })
+    }
+
+    /// Stops the services, runs `replace` with the hold's ID, and starts the services again. `advice` says how to repeat
+    /// the operation.
+    pub async fn run(
+        &self,
+        request: v1::HoldVolumesRequest,
+        advice: &str,
+        replace: impl AsyncFnOnce(&str) -> Result<()>,
+    ) -> Result<()> {
+        let (client, wait) = (self.client, &self.wait);
+        let not_started = |it: Failure| it.with_subject("the data was replaced, but a service did not start");
+        let Some(id) = &self.id else {
+            let start = format!(", then run: swarmctl start {}", self.services.join(" "));
+            let advice = format!("{advice}{}", if self.services.is_empty() { "" } else { &start });
+            eprintln!("Stopping the services. If the restore is interrupted, {advice}");
+            let hint = format!(
+                "the services stay stopped, so that none runs on mixed data. Fix the cause and {advice}"
+            );
+            control::stop(client, &self.services, wait).await.map_err(|it| it.hint(hint.clone()))?;
+            replace("").await.map_err(|it| it.hint(hint))?;
+            return control::start(client, &self.services, wait).await.map_err(not_started);
+        };
+        client.volumes().hold(v1::HoldVolumesRequest { id: id.clone(), ..request }).await?;
+        // A lost update is harmless: the hold times out, and no node replaces data without it.
+        let update = async |event: v1::HoldEvent| {
+            let request =
+                v1::UpdateHoldRequest { id: id.clone(), event: event.into(), volume: String::new() };
+            drop(client.volumes().update_hold(request).await);
+        };
+        let renewals = async {
+            loop {
+                sleep(VolumeHold::RENEWAL_INTERVAL).await;
+                update(v1::HoldEvent::Renew).await;
+            }
+        };
+        let work = async {
+            self.await_stop().await?;
+            replace(id).await
+        };
+        let result = tokio::select! { result = work => result, never = renewals => never };
+        update(v1::HoldEvent::Finish).await;
+        result.map_err(|it| it.hint(format!("fix the cause and {advice}. The services stay stopped while the data is mixed; see swarmctl status")))?;
+        self.await_start().await.map_err(not_started)
+    }
+
+    async fn await_stop(&self) -> Result<()> {
+        let started_at = Instant::now();
+        if !self.services.is_empty() {
+            eprintln!(
+                "Stopping the services. If this command is interrupted, swarmctl status shows how to continue."
+            );
+        }
+        for name in &self.services {
+            let service = services::get(self.client, name).await?;
+            while !self.client.tasks_of(&service.id).await?.iter().all(v1::Task::has_ended) {
+                if !self.wait.timeout.is_zero() && started_at.elapsed() > self.wait.timeout {
+                    return Err(Failure::new(
+                        FailureCode::Timeout,
+                        format!("timed out waiting for service {name} to stop"),
+                    ));
+                }
+                sleep(POLL_INTERVAL).await;
+            }
+            println!("{name}");
+        }
+        Ok(())
+    }
+
+    async fn await_start(&self) -> Result<()> {
+        if !self.failed.is_empty() {
+            control::start(self.client, &self.failed, &self.wait).await?;
+        }
+        let mut resumed = Vec::new();
+        for name in self.services.iter().filter(|name| !self.failed.contains(name)) {
+            println!("{name}");
+            let service = services::get(self.client, name).await?;
+            let service = if service.asleep { services::wake(self.client, name).await? } else { service };
+            resumed.extend(service.completed_tasks.is_none().then_some(service));
+        }
+        progress::wait_settled(self.client, resumed.clone(), &self.wait).await?;
+        progress::check_running(self.client, &resumed, &self.wait).await
+    }
+}

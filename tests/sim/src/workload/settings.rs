@@ -1,0 +1,87 @@
+//! Generates the commands for the cluster's settings and accounts.
+
+use swarm_manager_core::api::*;
+use swarm_model::*;
+
+use super::sites::{Draw, scope_of};
+use crate::specs;
+
+pub fn webhook_url() -> Secret {
+    Secret::new("https://alerts.test/hook".to_owned())
+}
+
+pub fn token(name: &str, stack: &str, secret: u8) -> CreateToken {
+    let (role, scope) = (OperatorRole::Deployer, Some(scope_of(stack)));
+    CreateToken {
+        name: name.to_owned(),
+        role,
+        scope,
+        proof: TokenProof::Secret([secret; 32]),
+        lifetime: None,
+    }
+}
+
+pub fn site_token(site: &str) -> CreateToken {
+    token(&site.replace('_', "-"), site, site.len() as u8)
+}
+
+impl Draw<'_> {
+    pub fn rotate_root(&mut self) -> Option<RotateRoot> {
+        let cluster = self.state.cluster.as_ref()?;
+        let [root_certificate, root_key, cross_signed, root_digest] = [(); 4].map(|()| self.text(16));
+        let rotation = RootRotation {
+            started_at: Timestamp::ZERO,
+            root_certificate,
+            root_key,
+            cross_signed,
+            root_digest,
+            join: cluster.join.clone(),
+        };
+        Some(RotateRoot { base_version: cluster.version, rotation: Box::new(rotation) })
+    }
+
+    pub fn docker_settings(&mut self) -> DockerSettings {
+        DockerSettings { docker_as_sent: self.text(4), ..Default::default() }
+    }
+
+    pub fn set_proxy(&mut self) -> SetProxy {
+        let constraints = Some(self.maybe(|_| specs::constraint("node.role==manager")).into_iter().collect());
+        SetProxy {
+            trusted_proxies: None,
+            proxy_protocol: None,
+            ports: Some(self.pick([[8_080, 8_443], [8_081, 8_444]])),
+            constraints,
+        }
+    }
+
+    pub fn test_alert(&mut self) -> Option<RecordAlertDelivery> {
+        let (format, failure) = (self.state.cluster.as_ref()?.alert_format, self.maybe(|it| it.text(8)));
+        Some(RecordAlertDelivery {
+            url: webhook_url(),
+            format,
+            firing: [].into(),
+            resolved: Vec::new(),
+            failure,
+        })
+    }
+
+    /// The new address is another spelling of the same host.
+    pub fn set_manager_address(&mut self) -> Option<SetManagerAddress> {
+        let node = self.node()?;
+        Some(SetManagerAddress {
+            node,
+            address: self.state.nodes[&node].manager_address.as_ref()?.replace('-', "-0"),
+        })
+    }
+
+    pub fn invite(&mut self) -> InviteOperator {
+        let (role, token_lifetime) = (OperatorRole::Deployer, std::time::Duration::from_hours(1));
+        InviteOperator {
+            name: "person".to_owned(),
+            role,
+            scope: self.maybe(|_| scope_of("other")),
+            secret_hash: [1; 32],
+            token_lifetime,
+        }
+    }
+}
