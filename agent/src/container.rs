@@ -210,6 +210,10 @@ pub(crate) fn runtime_resources(assignment: &Assignment) -> swarm_runtime::Resou
     let reserved = reservations.cpu_nanos.saturating_mul(SHARES_PER_CPU) / 1_000_000_000;
     // Clamp to the kernel's bounds. Without a reservation the container gets the default, which is one CPU's shares.
     let reserved = (reserved > 0).then(|| reserved.clamp(2, 262_144));
+    let files = spec.set_options().into_iter().filter_map(|option| {
+        let (legacy, unified, value) = option.cgroup_file?;
+        Some(swarm_runtime::CgroupFile { legacy: legacy.to_owned(), unified: unified.to_owned(), value })
+    });
     swarm_runtime::Resources {
         memory_bytes: limits.memory_bytes,
         memory_swap_bytes: spec.memory_swap_bytes,
@@ -221,6 +225,7 @@ pub(crate) fn runtime_resources(assignment: &Assignment) -> swarm_runtime::Resou
         cpuset_mems: spec.cpuset_mems.clone(),
         pids: limits.pids,
         blkio_weight: spec.blkio_weight,
+        files: files.collect(),
         is_adjustable: assignment.is_standalone(),
     }
 }

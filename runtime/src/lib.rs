@@ -61,8 +61,8 @@ pub use shim::lease::since_boot;
 pub use shim::{FdHolder, HeldResource};
 pub use signal::{InvalidSignal, Signal};
 pub use spec::{
-    BindFlags, ContainerSpec, CopySpec, DEFAULT_PIDS_LIMIT, Device, EtcFiles, ExecSpec, Hook, Hooks,
-    IfMissing, InvalidSpec, Mount, Network, Resources, Ulimit, WindowSize,
+    BindFlags, CgroupFile, ContainerSpec, CopySpec, DEFAULT_PIDS_LIMIT, Device, EtcFiles, ExecSpec, Hook,
+    Hooks, IfMissing, InvalidSpec, Mount, Network, Resources, Ulimit, WindowSize,
 };
 pub use start_inputs::SharedStartInputs;
 pub use sys::has_mount_setattr;

@@ -263,9 +263,20 @@ pub struct Resources {
     /// The container's share of a contended disk, from 10 to 1000.
     #[serde(default)]
     pub blkio_weight: Option<u32>,
+    /// Further settings, which need no code of their own.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub files: Vec<CgroupFile>,
     /// Whether the container may get a cpuset while it runs. It matters only until the cgroup is created.
     #[serde(skip)]
     pub is_adjustable: bool,
+}
+
+/// A value for a file of the container's cgroup, with the file's name in cgroup v1 and v2.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CgroupFile {
+    pub legacy: String,
+    pub unified: String,
+    pub value: String,
 }
 
 /// The contents of the network-related files in `/etc`. `None` keeps the image's file.

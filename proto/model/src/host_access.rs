@@ -1,13 +1,14 @@
 //! Finds the container options that amount to root access on the node. Docker allows them to every deployer. Here they
 //! require the admin role, as does any access to a container that has them.
 //!
-//! Every pattern here is exhaustive: no `..` and no `_ =>`. A new option does not compile until it is classified.
+//! Every pattern here is exhaustive: no `..` and no `_ =>`. The table in `container_options.rs` names these rules.
 
+use std::collections::BTreeMap;
 use std::path::{Component, Path};
 
 use crate::{
     Command, ContainerSpec, Device, DockerApiAccess, FileKey, FileTarget, FileUse, HealthCheck, HealthTest,
-    Hook, ImageRef, Mount, MountKind, PullSource, StaticAddress, Ulimit,
+    Hook, ImageRef, LogDriver, Mount, MountKind, PullSource, StaticAddress, Ulimit,
 };
 
 /// Capabilities that give no host access: Docker's defaults, and `IPC_LOCK`, whose memory the cgroup limits.
@@ -49,122 +50,38 @@ impl ContainerSpec {
     }
 
     /// The first option that requires the admin role, other than a bind mount.
-    #[expect(clippy::too_many_lines, reason = "the pattern has one line for each field")]
     fn admin_only_option(&self) -> Option<String> {
-        let Self {
-            // These can give access to the host, and are checked below.
-            privileged,
-            devices,
-            named_devices,
-            host_network,
-            host_pid,
-            host_uts,
-            host_ipc,
-            device_cgroup_rules,
-            seccomp_unconfined,
-            cap_add,
-            ulimits,
-            oom_score_adj,
-            mounts,
-            hosts,
-            docker_api,
-            log_driver,
-            // These fields only choose the container's processes, which stay confined to the container.
-            image: ImageRef { name: _, digest: _, source: PullSource::Registry | PullSource::Cluster },
-            entrypoint: _,
-            args: _,
-            env: _,
-            workdir: _,
-            user: _,
-            groups: _,
-            init: _,
-            tty: _,
-            open_stdin: _,
-            stop_signal: _,
-            stop_grace_period: _,
-            health,
-            keep_unhealthy: _,
-            post_start,
-            pre_stop,
-            // A setuid program gains no capability beyond the container's bounding set.
-            new_privileges: _,
-            // These only remove privileges.
-            read_only: _,
-            no_new_privileges: _,
-            cap_drop: _,
-            docker_api_node_scope: _,
-            literal_text: _,
-            private_users: _,
-            no_network: _,
-            // These are metadata, or files in the container's own file system.
-            labels: _,
-            hostname: _,
-            domain_name: _,
-            dns: _,
-            dns_search: _,
-            dns_options: _,
-            files,
-            // Validation accepts only namespaced sysctls, and no `net.*` with the host's network.
-            sysctls: _,
-            // These are limits and weights in the container's own cgroup.
-            shm_bytes: _,
-            cpu_shares: _,
-            cpuset_cpus: _,
-            cpuset_mems: _,
-            memory_swap_bytes: _,
-            blkio_weight: _,
-            cpu_period: _,
-            memory_swappiness: _,
-            // Every deployer may use the generic resources that a node's configuration offers.
-            generic_resources: _,
-            // Overlay networks are not the host's network.
-            networks: _,
-            primary_network: _,
-            links: _,
-            chosen_addresses,
-            // The gateway interface is a link of its own, which no other container shares.
-            mac_address: _,
-            // A sidecar's access to the service whose network it joins is checked when the manager admits the spec.
-            network_of: _,
-        } = self;
-        health.iter().for_each(vet_health_check);
-        post_start.iter().chain(pre_stop).for_each(|Hook { command, timeout: _ }| vet_command(command));
-        files.iter().for_each(vet_file_use);
-        chosen_addresses.values().for_each(|StaticAddress { ipv4: _, ipv6: _ }| {});
-
-        let flag = |is_set: &bool, option: &str| is_set.then(|| option.to_owned());
-        flag(privileged, "--privileged")
-            .or_else(|| devices.first().map(admin_device_option))
-            // A CDI device can bring mounts and hooks with it.
-            .or_else(|| named_devices.first().map(|name| format!("--device {name}")))
-            .or_else(|| flag(host_network, "--network host"))
-            .or_else(|| flag(host_pid, "--pid host"))
-            .or_else(|| flag(host_uts, "--uts host"))
-            .or_else(|| flag(host_ipc, "--ipc host"))
-            .or_else(|| flag(&!device_cgroup_rules.is_empty(), "--device-cgroup-rule"))
-            .or_else(|| flag(seccomp_unconfined, "--security-opt seccomp=unconfined"))
-            .or_else(|| cap_add.iter().find_map(|name| admin_capability_option(name)))
-            .or_else(|| ulimits.iter().find_map(admin_ulimit_option))
-            .or_else(|| mounts.iter().find_map(nfs_server_option))
-            .or_else(|| hosts.iter().find_map(admin_host_option))
-            .or_else(|| docker_api.and_then(admin_docker_api_option))
-            .or_else(|| log_driver.as_ref()?.admin_only_option())
-            // Below 0, the OOM killer prefers the node's own processes to the container.
-            .or_else(|| (*oom_score_adj < 0).then(|| format!("--oom-score-adj {oom_score_adj}")))
+        self.set_options().into_iter().find_map(|option| option.admin_only)
     }
 }
 
 /// Every device requires the admin role, regardless of its permissions.
-fn admin_device_option(Device { path_on_host, path_in_container: _, permissions: _ }: &Device) -> String {
-    format!("--device {path_on_host}")
+pub(crate) fn admin_device_option(
+    Device { path_on_host, path_in_container: _, permissions: _ }: &Device,
+) -> Option<String> {
+    Some(format!("--device {path_on_host}"))
+}
+
+/// A CDI device can bring mounts and hooks with it.
+pub(crate) fn admin_cdi_option(name: &str) -> Option<String> {
+    Some(format!("--device {name}"))
+}
+
+pub(crate) fn admin_log_option(driver: &LogDriver) -> Option<String> {
+    driver.admin_only_option()
+}
+
+/// Below 0, the OOM killer prefers the node's own processes to the container.
+pub(crate) fn admin_oom_option(score: &i32) -> Option<String> {
+    (*score < 0).then(|| format!("--oom-score-adj {score}"))
 }
 
 /// A `host-gateway` entry lets the container reach the programs that listen on the node.
-fn admin_host_option((name, address): &(String, String)) -> Option<String> {
+pub(crate) fn admin_host_option((name, address): &(String, String)) -> Option<String> {
     (address == ContainerSpec::HOST_GATEWAY).then(|| format!("--add-host {name}:{address}"))
 }
 
-fn admin_docker_api_option(access: DockerApiAccess) -> Option<String> {
+pub(crate) fn admin_docker_api_option(access: &DockerApiAccess) -> Option<String> {
     match access {
         // `Restricted` is harmless. `Host` mounts the node's own socket, which the bind mount check covers.
         DockerApiAccess::Restricted | DockerApiAccess::Host => None,
@@ -174,17 +91,17 @@ fn admin_docker_api_option(access: DockerApiAccess) -> Option<String> {
     }
 }
 
-fn admin_capability_option(name: &str) -> Option<String> {
+pub(crate) fn admin_capability_option(name: &str) -> Option<String> {
     (!SAFE_CAPABILITIES.contains(&normalize_capability(name).as_str())).then(|| format!("--cap-add {name}"))
 }
 
 /// A real-time priority needs the admin role, as cgroup limits do not apply. `hard` bounds the soft limit.
-fn admin_ulimit_option(Ulimit { name, soft: _, hard }: &Ulimit) -> Option<String> {
+pub(crate) fn admin_ulimit_option(Ulimit { name, soft: _, hard }: &Ulimit) -> Option<String> {
     (name == "rtprio" && *hard > 0).then(|| format!("--ulimit rtprio={hard}"))
 }
 
 /// Returns an NFS option that redirects the mount to another server, which would bypass `bind_paths`.
-fn nfs_server_option(mount: &Mount) -> Option<String> {
+pub(crate) fn nfs_server_option(mount: &Mount) -> Option<String> {
     let MountKind::Nfs { source: _, options } = &mount.kind else { return None };
     let names_server = |option: &&str| {
         option.split_once('=').is_some_and(|(name, _)| ["addr", "mountaddr", "mounthost"].contains(&name))
@@ -212,7 +129,8 @@ fn is_allowed_bind(source: &str, bind_paths: &[String]) -> bool {
 }
 
 /// Needs no admin role: a health check runs in the container or connects to one of the container's ports.
-fn vet_health_check(check: &HealthCheck) {
+pub(crate) fn vet_health_check(check: &Option<HealthCheck>) {
+    let Some(check) = check else { return };
     let HealthCheck { test, interval: _, timeout: _, retries: _, start_period: _, start_interval: _ } = check;
     match test {
         Some(HealthTest::Command(command)) => vet_command(command),
@@ -227,9 +145,23 @@ fn vet_command(command: &Command) {
 }
 
 /// Needs no admin role: a secret or config is visible only in the container.
-fn vet_file_use(FileUse { file: FileKey { kind: _, name: _, version: _ }, target }: &FileUse) {
-    let (FileTarget::Path { path: _, uid: _, gid: _, mode: _, writable: _ } | FileTarget::Env { name: _ }) =
-        target;
+pub(crate) fn vet_files(files: &[FileUse]) {
+    for FileUse { file: FileKey { kind: _, name: _, version: _ }, target } in files {
+        let (FileTarget::Path { path: _, uid: _, gid: _, mode: _, writable: _ }
+        | FileTarget::Env { name: _ }) = target;
+    }
+}
+
+pub(crate) fn vet_hook(hook: &Option<Hook>) {
+    hook.iter().for_each(|Hook { command, timeout: _ }| vet_command(command));
+}
+
+pub(crate) fn vet_image(image: &ImageRef) {
+    let ImageRef { name: _, digest: _, source: PullSource::Registry | PullSource::Cluster } = image;
+}
+
+pub(crate) fn vet_addresses(addresses: &BTreeMap<String, StaticAddress>) {
+    addresses.values().for_each(|StaticAddress { ipv4: _, ipv6: _ }| {});
 }
 
 /// Converts e.g. `cap_net_admin` to `NET_ADMIN`.

@@ -12,6 +12,7 @@ mod change;
 mod change_detail;
 mod cluster;
 mod container_files;
+mod container_options;
 mod data;
 mod dependency;
 mod device;
@@ -94,6 +95,7 @@ pub use cluster::{
     AlertFormat, AnnouncedProblem, Autolock, Cluster, DockerSettings, JoinSecrets, NodeLossTimeouts,
     PrivilegeProfile, RootRotation, STATE_FORMAT, Secret,
 };
+pub use container_options::{AuditValue, ContainerSpec, Reach, SetOption};
 pub use data::{DataOwner, FAILOVER_DELAY, LEASE_DURATION, OnNodeLoss};
 pub use dependency::{Dependency, DependencyCondition};
 pub use device::{MAX_DEVICE_NAME_BYTES, MAX_DEVICE_NAMES, is_device_kind, split_device_name};
@@ -160,9 +162,7 @@ pub use session::{
     ManagerMessage, MeshDelta, Registration, TableVersion, TaskStreamCall, VolumeOrders, Welcome,
 };
 pub use sleep::{SleepPolicy, SleepState};
-pub use spec::{
-    BindFlags, ContainerSpec, Device, ImageRef, Mount, MountKind, PullSource, SpecError, TaskSpec, Ulimit,
-};
+pub use spec::{BindFlags, Device, ImageRef, Mount, MountKind, PullSource, SpecError, TaskSpec, Ulimit};
 pub use stack::{Stack, StackRevision, StackState, StackStatus, VolumeSpec};
 pub use stack_history::RevisionOutcome;
 pub use system_fields::{

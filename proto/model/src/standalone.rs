@@ -3,7 +3,7 @@
 //! These *live settings* are not versioned: the store copies them into every revision, so all revisions still produce the
 //! same tasks, and the agent applies them to the running container.
 
-use crate::{Assignment, BridgeState, ContainerSpec, Limits, ServiceMode, ServiceSpec, Stack, SystemFields};
+use crate::{Assignment, BridgeState, Limits, ServiceMode, ServiceSpec, Stack, SystemFields};
 
 /// The first state format with live settings.
 pub const LIVE_SETTINGS_FORMAT: u32 = 14;
@@ -29,18 +29,7 @@ impl ServiceSpec {
         let mut spec = self.clone();
         spec.task.limits = Limits { disk_bytes: self.task.limits.disk_bytes, ..other.task.limits };
         spec.task.restart.clone_from(&other.task.restart);
-        let (to, from) = (&mut spec.task.container, &other.task.container);
-        (to.cpu_shares, to.blkio_weight) = (from.cpu_shares, from.blkio_weight);
-        (to.memory_swap_bytes, to.cpu_period) = (from.memory_swap_bytes, from.cpu_period);
-        to.cpuset_cpus.clone_from(&from.cpuset_cpus);
-        to.cpuset_mems.clone_from(&from.cpuset_mems);
-        let has_own_network = |it: &ContainerSpec| it.has_gateway() && it.network_of.is_none();
-        if has_own_network(to) && has_own_network(from) {
-            to.networks.clone_from(&from.networks);
-            to.chosen_addresses.clone_from(&from.chosen_addresses);
-            to.links.clone_from(&from.links);
-            to.primary_network.clone_from(&from.primary_network);
-        }
+        spec.task.container.copy_live_options(&other.task.container);
         spec
     }
 

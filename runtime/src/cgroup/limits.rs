@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 
 use super::{Cgroup, CgroupError, Controller, read_text, write_file};
-use crate::spec::{DEFAULT_PIDS_LIMIT, Resources};
+use crate::spec::{CgroupFile, DEFAULT_PIDS_LIMIT, Resources};
 
 /// The default period of the CPU quota, as in Docker and Kubernetes.
 const CPU_PERIOD_MICROS: u64 = 100_000;
@@ -70,6 +70,7 @@ pub fn apply_limits(cgroup: &Cgroup, resources: &Resources) -> Result<(), Cgroup
             }
         }
     }
+    resources.files.iter().try_for_each(|file| write_setting(cgroup, file))?;
     match (controller_dir(cgroup, Controller::Pids), resources.pids) {
         (Ok(ControllerDir::Legacy(path) | ControllerDir::Unified(path)), pids) => {
             let pids = pids.unwrap_or(DEFAULT_PIDS_LIMIT);
@@ -77,6 +78,15 @@ pub fn apply_limits(cgroup: &Cgroup, resources: &Resources) -> Result<(), Cgroup
         }
         (Err(error), Some(_)) => Err(error),
         (Err(_), None) => Ok(()),
+    }
+}
+
+/// Writes to the hierarchy that has the file. A setting that this kernel lacks is an error.
+fn write_setting(cgroup: &Cgroup, file: &CgroupFile) -> Result<(), CgroupError> {
+    let mut legacy = cgroup.legacy.iter().map(|directory| directory.path.join(&file.legacy));
+    match legacy.find(|path| !file.legacy.contains('/') && path.is_file()) {
+        Some(path) => write_file(&path, &file.value),
+        None => cgroup.write_unified(&[(file.unified.clone(), file.value.clone())].into()),
     }
 }
 

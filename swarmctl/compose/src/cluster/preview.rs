@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_model::{
-    ContainerSpec, FileKind, Mount, MountKind, RedirectTarget, Route, RouteRules, RouteTls, ServiceMode,
+    ContainerSpec, FileKind, MountKind, Reach, RedirectTarget, Route, RouteRules, RouteTls, ServiceMode,
     ServiceSpec, SleepPolicy, SystemFields, TaskSpec,
 };
 
@@ -203,33 +203,22 @@ fn derive_container(
     own: &PreviewHosts,
     notes: &mut Notes,
 ) -> Result<(), Error> {
-    #[rustfmt::skip]
-    let ContainerSpec {
-        mounts, chosen_addresses, env, hosts, docker_api, docker_api_node_scope,
-        privileged, devices, host_network, host_pid, host_ipc, host_uts, device_cgroup_rules,
-        // Other functions of this module handle these.
-        image: _, labels: _, files: _,
-        // These name only objects of the preview's stack.
-        networks: _, primary_network: _, network_of: _, links: _,
-        // These affect only the container, or are subject to the caller's role as in any stack.
-        entrypoint: _, args: _, workdir: _, user: _, groups: _, hostname: _, domain_name: _, read_only: _, init: _,
-        tty: _, open_stdin: _, cap_add: _, cap_drop: _, sysctls: _, ulimits: _, stop_signal: _,
-        stop_grace_period: _, health: _, keep_unhealthy: _, post_start: _, pre_stop: _, named_devices: _,
-        generic_resources: _, private_users: _, new_privileges: _, no_new_privileges: _, seccomp_unconfined: _,
-        shm_bytes: _, dns: _, dns_search: _, dns_options: _, no_network: _, mac_address: _, oom_score_adj: _,
-        cpu_shares: _, cpu_period: _, cpuset_cpus: _, cpuset_mems: _, memory_swap_bytes: _,
-        memory_swappiness: _, blkio_weight: _, literal_text: _, log_driver: _,
-    } = container;
-    let node_access = [
-        (*privileged, "privileged mode"),
-        (*host_network, "the node's network"),
-        (*host_pid || *host_ipc || *host_uts, "a namespace of the node"),
-        (!devices.is_empty() || !device_cgroup_rules.is_empty(), "the node's devices"),
-        (mounts.iter().any(Mount::is_docker_socket), "the Docker socket"),
-    ];
-    if let Some((_, access)) = node_access.iter().find(|(is_used, _)| *is_used) {
+    let node_access = container.reach().into_iter().find_map(|reach| match reach {
+        Reach::Privileged => Some("privileged mode"),
+        Reach::NodeNetwork => Some("the node's network"),
+        Reach::NodeNamespace => Some("a namespace of the node"),
+        Reach::NodeDevices => Some("the node's devices"),
+        Reach::Mounts => container.mounts_docker_socket().then_some("the Docker socket"),
+        // This module derives these for the preview.
+        Reach::Image | Reach::Identity | Reach::Files => None,
+        // These name only objects of the preview's stack, or are subject to the caller's role as in any stack.
+        Reach::Networks | Reach::PrimaryService | Reach::Container => None,
+    });
+    if let Some(access) = node_access {
         return Err(unsupported_error(access));
     }
+    let ContainerSpec { mounts, chosen_addresses, env, hosts, docker_api, docker_api_node_scope, .. } =
+        container;
     (*docker_api, *docker_api_node_scope) = (None, false);
     for mount in std::mem::take(mounts) {
         match &mount.kind {

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use swarm_model::{
-    ContainerSpec, FileUse, HostAccess, Mount, MountKind, Scope, Service, ServiceSpec, matches_pattern,
+    FileUse, HostAccess, Mount, MountKind, Reach, Scope, Service, ServiceSpec, matches_pattern,
 };
 
 use super::{ScopeCheck, Verdict, not_found};
@@ -82,39 +82,28 @@ impl ScopeCheck<'_, '_> {
         self.check_not_shared(ResourceKind::Service, service, is_shared)
     }
 
-    /// The pattern is exhaustive, so that a new option does not compile until it is classified.
-    #[rustfmt::skip]
     fn check_container(&self, spec: &ServiceSpec) -> Verdict {
         let container = &spec.task.container;
-        let ContainerSpec {
-            // These name other objects, and are checked below.
-            files, networks, mounts,
-            // `check_access` checks the primary service, and the shell checks the image when it resolves the name.
-            network_of: _, image: _,
-            // `check_spec` checks these, because they affect others but give the container no access.
-            labels: _, chosen_addresses: _, hostname: _,
-            // `host_access` finds the values that reach the host.
-            privileged: _, devices: _, named_devices: _, device_cgroup_rules: _, host_network: _, host_pid: _,
-            host_uts: _, host_ipc: _, seccomp_unconfined: _, cap_add: _, ulimits: _, oom_score_adj: _, hosts: _,
-            log_driver: _,
-            // These apply only to a mount of the Docker socket, or to one of `networks`.
-            docker_api: _, docker_api_node_scope: _, primary_network: _, links: _,
-            // These stay inside the container. Templates can read only the task's own fields and `files`.
-            entrypoint: _, args: _, env: _, workdir: _, user: _, groups: _, domain_name: _, init: _,
-            tty: _, open_stdin: _, read_only: _, cap_drop: _, sysctls: _, stop_signal: _, stop_grace_period: _,
-            health: _, keep_unhealthy: _, post_start: _, pre_stop: _, private_users: _, new_privileges: _,
-            no_new_privileges: _, no_network: _, mac_address: _, dns: _, dns_search: _, dns_options: _,
-            literal_text: _,
-            // These are shares of a node's resources, which a scope does not limit.
-            shm_bytes: _, cpu_shares: _, cpu_period: _, cpuset_cpus: _, cpuset_mems: _, memory_swap_bytes: _,
-            memory_swappiness: _, blkio_weight: _, generic_resources: _,
-        } = container;
-        mounts.iter().try_for_each(|mount| self.check_mount(spec, mount))?;
+        container.mounts.iter().try_for_each(|mount| self.check_mount(spec, mount))?;
         if let Some(HostAccess::Option(option) | HostAccess::Bind(option)) = container.host_access(&[]) {
-            return Err(self.denied(&format!("{option} gives access to the host, which is outside your scope")));
+            return Err(
+                self.denied(&format!("{option} gives access to the host, which is outside your scope"))
+            );
         }
-        self.check_files(files)?;
-        networks.keys().try_for_each(|name| self.check_own(ResourceKind::Network, name))
+        container.reach().into_iter().try_for_each(|reach| match reach {
+            Reach::Files => self.check_files(&container.files),
+            Reach::Networks => {
+                container.networks.keys().try_for_each(|name| self.check_own(ResourceKind::Network, name))
+            }
+            Reach::Privileged | Reach::NodeNetwork | Reach::NodeNamespace | Reach::NodeDevices => {
+                Err(self.denied("access to the host is outside your scope"))
+            }
+            // The mounts are checked above. `check_access` checks the primary service, `check_spec` the identity, and the
+            // shell checks the image when it resolves the name.
+            Reach::Container | Reach::Mounts | Reach::PrimaryService | Reach::Identity | Reach::Image => {
+                Ok(())
+            }
+        })
     }
 
     fn check_files(&self, files: &[FileUse]) -> Verdict {

@@ -1,7 +1,7 @@
 //! Compares specs field by field, under the names of the command-line flags. Audit events and the plans of stack
 //! deployments both use the result.
 //!
-//! A new option needs one line here; without it, its change is listed as `other settings`. Events store the result, so
+//! Container options are named in their table; an unnamed option is listed as `other settings`. Events store the result, so
 //! the names and values of a released format's options must not change.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,9 +9,9 @@ use std::fmt::Debug;
 
 use swarm_model::route_options::{OPTIONS, RouteOption};
 use swarm_model::{
-    ContainerSpec, FieldChange, FieldValue, FileTarget, GenericDemand, HealthCheck, HealthTest, Mount,
-    MountKind, NodeSpec, PortMode, PortRange, Resources, RestartPolicy, Route, RouteRules, ServiceMode,
-    ServiceSpec, Stack, UpdatePolicy, shorten,
+    AuditValue, ContainerSpec, FieldChange, FieldValue, FileTarget, GenericDemand, HealthCheck, HealthTest,
+    Mount, MountKind, NodeSpec, PortMode, PortRange, Resources, RestartPolicy, Route, RouteRules,
+    ServiceMode, ServiceSpec, Stack, UpdatePolicy, shorten,
 };
 
 const MAX_VALUE_BYTES: usize = 200;
@@ -164,13 +164,10 @@ impl SpecFields {
     fn add_container(&mut self, it: &ContainerSpec) {
         self.set_text(FieldChange::IMAGE_FIELD, short_image_name(it));
         self.set_text("digest", it.image.digest.as_deref().unwrap_or_default().get(..19).unwrap_or_default());
-        self.set_text("entrypoint", it.entrypoint.join(" "));
-        self.set_text("args", it.args.join(" "));
         for line in &it.env {
             let (key, value) = line.split_once('=').unwrap_or((line, ""));
             self.set_text(&format!("env.{key}"), quote_if_empty(value));
         }
-        self.set_entries("container-label", &it.labels);
         for usage in &it.files {
             let target_text = match &usage.target {
                 FileTarget::Path { path, uid, gid, mode, writable } => {
@@ -192,46 +189,33 @@ impl SpecFields {
         for (name, address) in &it.chosen_addresses {
             self.set_text(&format!("address.{name}"), address.ipv4);
         }
-        self.set_from_debug("primary-network", &it.primary_network);
-        self.set_flag("no-network", it.no_network);
         it.mounts
             .iter()
             .for_each(|mount| self.set_text(&format!("mount.{}", mount.target), format_mount_source(mount)));
         if let Some(health) = &it.health {
             self.add_health_check(health);
         }
-        self.set_flag("keep-unhealthy", it.keep_unhealthy);
-        self.set_from_debug("post-start", &it.post_start);
-        self.set_from_debug("pre-stop", &it.pre_stop);
-        self.set_from_debug("workdir", &it.workdir);
-        self.set_from_debug("user", &it.user);
-        self.set_text("group", join_with_commas(it.groups.iter().cloned()));
-        self.set_from_debug("hostname", &it.hostname);
         self.set_text(
             "host",
             join_with_commas(it.hosts.iter().map(|(name, address)| format!("{name}:{address}"))),
         );
-        self.set_flag("read-only", it.read_only);
-        self.set_flag("init", it.init);
-        self.set_flag("tty", it.tty);
-        self.set_text("cap-add", join_with_commas(it.cap_add.iter().cloned()));
-        self.set_text("cap-drop", join_with_commas(it.cap_drop.iter().cloned()));
-        self.set_entries("sysctl", &it.sysctls);
         it.ulimits
             .iter()
             .for_each(|it| self.set_text(&format!("ulimit.{}", it.name), format!("{}:{}", it.soft, it.hard)));
-        self.set_from_debug("stop-signal", &it.stop_signal);
         self.set_text("stop-grace-period", format!("{:?}", it.stop_grace_period));
-        self.set_flag("privileged", it.privileged);
-        self.set_bytes("memory-swap", it.memory_swap_bytes);
-        self.set_bytes("shm-size", it.shm_bytes);
         let demand = |(kind, demand): (&String, &GenericDemand)| match *demand {
             GenericDemand::ALL => format!("{kind}=all"),
             GenericDemand(count) => format!("{kind}={count}"),
         };
         self.set_text("generic-resource", join_with_commas(it.generic_resources.iter().map(demand)));
         self.add_logging(it);
-        self.add_isolation(it);
+        self.set_text("docker-api-scope", if it.docker_api_node_scope { "node" } else { "" });
+        let devices = it
+            .devices
+            .iter()
+            .map(|it| format!("{}:{}:{}", it.path_on_host, it.path_in_container, it.permissions));
+        self.set_text("device", join_with_commas(devices.chain(it.named_devices.iter().cloned())));
+        it.set_options().into_iter().for_each(|option| self.add_option(option.audit));
     }
 
     fn add_logging(&mut self, it: &ContainerSpec) {
@@ -240,38 +224,16 @@ impl SpecFields {
         self.set_entries("log-opt", &driver.options);
     }
 
-    fn add_isolation(&mut self, it: &ContainerSpec) {
-        self.set_flag("new-privileges", it.new_privileges);
-        self.set_flag("no-new-privileges", it.no_new_privileges);
-        self.set_flag("seccomp-unconfined", it.seccomp_unconfined);
-        self.set_flag("host-network", it.host_network);
-        self.set_from_debug("network-of", &it.network_of);
-        self.set_from_debug("docker-api", &it.docker_api);
-        self.set_text("docker-api-scope", if it.docker_api_node_scope { "node" } else { "" });
-        self.set_flag("host-pid", it.host_pid);
-        self.set_flag("host-uts", it.host_uts);
-        self.set_flag("host-ipc", it.host_ipc);
-        self.set_text("device-cgroup-rule", join_with_commas(it.device_cgroup_rules.iter().cloned()));
-        self.set_from_debug("domainname", &it.domain_name);
-        self.set_from_debug("mac-address", &it.mac_address);
-        self.set_entries("link", &it.links);
-        self.set_from_debug("cpu-period", &it.cpu_period);
-        self.set_from_debug("memory-swappiness", &it.memory_swappiness);
-        self.set_flag("private-users", it.private_users);
-        let devices = it
-            .devices
-            .iter()
-            .map(|it| format!("{}:{}:{}", it.path_on_host, it.path_in_container, it.permissions));
-        self.set_text("device", join_with_commas(devices.chain(it.named_devices.iter().cloned())));
-        self.set_text("dns", join_with_commas(it.dns.iter().cloned()));
-        self.set_text("dns-search", join_with_commas(it.dns_search.iter().cloned()));
-        self.set_text("dns-option", join_with_commas(it.dns_options.iter().cloned()));
-        self.set_from_debug("oom-score-adj", &it.oom_score_adj);
-        self.set_from_debug("cpu-shares", &it.cpu_shares);
-        self.set_from_debug("cpuset-cpus", &it.cpuset_cpus);
-        self.set_from_debug("cpuset-mems", &it.cpuset_mems);
-        self.set_from_debug("blkio-weight", &it.blkio_weight);
-        self.set_flag("interactive", it.open_stdin);
+    fn add_option(&mut self, value: AuditValue<'_>) {
+        match value {
+            AuditValue::Flag(name, is_set) => self.set_flag(name, *is_set),
+            AuditValue::Plain(name, value) => self.set_text(name, flag_value(&value)),
+            AuditValue::Bytes(name, bytes) => self.set_bytes(name, *bytes),
+            AuditValue::List(name, items) => self.set_text(name, items.join(", ")),
+            AuditValue::Words(name, words) => self.set_text(name, words.join(" ")),
+            AuditValue::Entries(name, entries) => self.set_entries(name, entries),
+            AuditValue::Custom | AuditValue::Unnamed => {}
+        }
     }
 
     fn add_health_check(&mut self, it: &HealthCheck) {
