@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use serde_json::{Map, Value};
 use swarm_model::terminal_text::{escape_line, escape_where, is_terminal_control};
+use swarm_model::units;
 
 use crate::failure::{Failure, Result};
 pub use filter::{ANY_VALUE, filter};
@@ -263,10 +264,9 @@ fn timestamp(micros: u64) -> Option<jiff::Timestamp> {
         .and_then(|micros| jiff::Timestamp::from_microsecond(micros).ok())
 }
 
-/// Formats a duration compactly, e.g. `6h` or `1h30m`.
+/// Formats the API's milliseconds, e.g. as `6h` or `1h30m`.
 pub fn format_duration(milliseconds: u64) -> String {
-    let span = jiff::SignedDuration::try_from(Duration::from_millis(milliseconds)).unwrap_or_default();
-    format!("{span:#}").replace(' ', "")
+    units::format_duration(Duration::from_millis(milliseconds), units::Notation::Compact)
 }
 
 #[cfg(test)]

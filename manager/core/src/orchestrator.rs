@@ -57,7 +57,7 @@ pub use input::{
 };
 pub(crate) use one_shot::{TaskRun, is_rerun, may_run_to_completion, rollback_repeats_work};
 pub use plan::{ServicePlan, TaskAction};
-pub(crate) use readiness::{format_duration, not_ready_reason};
+pub(crate) use readiness::not_ready_reason;
 pub use status_reason::StatusReason;
 pub(crate) use target_spec::{
     adds_slots, changes_ports, count_completed_by_state, count_completed_slots, has_autoscaled_minimum,

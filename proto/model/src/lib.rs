@@ -73,7 +73,6 @@ pub mod terminal_text;
 mod time;
 mod traffic;
 mod trash;
-pub mod units;
 mod unmount;
 mod validate;
 mod volume;
@@ -165,6 +164,7 @@ pub use sleep::{SleepPolicy, SleepState};
 pub use spec::{BindFlags, Device, ImageRef, Mount, MountKind, PullSource, SpecError, TaskSpec, Ulimit};
 pub use stack::{Stack, StackRevision, StackState, StackStatus, VolumeSpec};
 pub use stack_history::RevisionOutcome;
+pub use swarm_text::{shell_quote, single_quote, units};
 pub use system_fields::{
     BridgeState, DockerContainer, HostPathKind, PulledImage, SECRET_COMMAND_LABEL, SystemFields,
 };

@@ -4,6 +4,7 @@
 mod values;
 
 use self::values::*;
+use crate::units::{Notation, format_duration};
 use crate::{Hsts, Route, RouteTls};
 
 pub struct RouteOption {
@@ -96,7 +97,7 @@ pub static OPTIONS: &[RouteOption] = &[
     RouteOption { name: "hsts", key: "hsts.max_age", kind: Switch, example: "8760h",
         help: "send `Strict-Transport-Security` with this duration or number of seconds; `true` means one year",
         set: set_hsts,
-        get: |it| texts(it.rules.hsts.map(|hsts| if hsts.max_age == Hsts::DEFAULT_MAX_AGE { "true".to_owned() } else { format_duration(hsts.max_age) })) },
+        get: |it| texts(it.rules.hsts.map(|hsts| if hsts.max_age == Hsts::DEFAULT_MAX_AGE { "true".to_owned() } else { format_duration(hsts.max_age, Notation::SingleUnit) })) },
     RouteOption { name: "hsts-subdomains", key: "hsts.include_subdomains", kind: Switch, example: "true",
         help: "add `includeSubDomains` to that header",
         set: |it, text| boolean(text).map(|is_on| hsts(it).include_subdomains = is_on),
@@ -128,7 +129,7 @@ pub static OPTIONS: &[RouteOption] = &[
     RouteOption { name: "cors-max-age", key: "cors.max_age", kind: Single, example: "10m",
         help: "how long a browser may cache the response to a preflight request",
         set: |it, text| max_age(text).map(|age| cors(it).max_age = Some(age)),
-        get: |it| texts(it.rules.cors.as_ref().and_then(|cors| cors.max_age).map(format_duration)) },
+        get: |it| texts(it.rules.cors.as_ref().and_then(|cors| cors.max_age).map(|age| format_duration(age, Notation::SingleUnit))) },
     RouteOption { name: "redirect", key: "redirect", kind: Single, example: "example.com",
         help: "redirect all requests to `[SCHEME://]HOST[/PATH]` or `/PATH`, instead of forwarding them to a port; a path replaces the route's path, and a target with `?` or `#` is used as it is",
         set: |it, text| name(text).map(|target| it.rules.redirect = Some(target)),

@@ -1,6 +1,9 @@
 //! Parses the options of `HEALTHCHECK` into the format that Docker stores.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
+use swarm_text::units::{Notation, format_duration};
 
 use crate::flags::Flags;
 use crate::parse::parse_json_list;
@@ -66,7 +69,8 @@ impl Healthcheck {
 
     /// Formats the health check like Docker's history entry.
     pub fn history_entry(&self) -> String {
-        let durations = [self.interval, self.timeout, self.start_period].map(format_duration);
+        let durations = [self.interval, self.timeout, self.start_period]
+            .map(|nanos| format_duration(Duration::from_nanos(nanos.unsigned_abs()), Notation::Go));
         let retries = match self.retries {
             number @ 7..=13 => format!("\\{}", char::from(b"abtnvfr"[number as usize - 7])),
             number @ 0..=31 => format!("\\x{number:02x}"),
@@ -104,18 +108,6 @@ fn parse_duration(flag: &str, text: &str) -> Result<i64, String> {
         Ok(1..1_000_000) => Err(format!("--{flag} must be at least 1ms")),
         Ok(total) if !text.is_empty() => Ok(total),
         _ => Err(invalid()),
-    }
-}
-
-/// Formats a duration like Go does.
-fn format_duration(nanoseconds: i64) -> String {
-    let seconds = nanoseconds as f64 / 1e9;
-    let (hours, minutes) = (nanoseconds / 3_600_000_000_000, nanoseconds / 60_000_000_000 % 60);
-    match (hours, minutes) {
-        (0, 0) if nanoseconds > 0 && seconds < 1.0 => format!("{}ms", nanoseconds as f64 / 1e6),
-        (0, 0) => format!("{seconds}s"),
-        (0, _) => format!("{minutes}m{}s", seconds % 60.0),
-        _ => format!("{hours}h{minutes}m{}s", seconds % 60.0),
     }
 }
 

@@ -3,6 +3,8 @@
 use std::io;
 use std::time::Duration;
 
+use swarm_model::shell_quote;
+
 use super::Destination;
 use super::remote_command::own_output;
 use crate::failure::{Failure, FailureCode};
@@ -107,12 +109,7 @@ fn other_user_hint(host: &Destination, output: &str) -> Option<String> {
     if changed == arguments {
         return Some(format!("log in as {corrected}"));
     }
-    let quote = |word: &String| {
-        let is_plain =
-            !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "@=:/.,_-".contains(c));
-        if is_plain { word.clone() } else { shlex::try_quote(word).unwrap_or_default().into_owned() }
-    };
-    Some(format!("swarmctl {}", changed.iter().map(quote).collect::<Vec<_>>().join(" ")))
+    Some(format!("swarmctl {}", changed.iter().map(|word| shell_quote(word)).collect::<Vec<_>>().join(" ")))
 }
 
 #[cfg(test)]

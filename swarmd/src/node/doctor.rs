@@ -4,9 +4,10 @@
 mod managers;
 
 use std::net::SocketAddrV4;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use swarm_agent::host_checks::{Finding, check_kernel};
+use swarm_model::units::{Precision, duration_in_words};
 use swarm_pki::Credentials;
 use swarm_proto::v1::FindingSeverity::Failure;
 
@@ -70,14 +71,14 @@ fn check_certificate(credentials: &Credentials, now: SystemTime) -> Finding {
             SUBJECT,
             format!(
                 "not valid yet: becomes valid in {}",
-                format_duration(from.duration_since(now).unwrap_or_default())
+                duration_in_words(from.duration_since(now).unwrap_or_default(), Precision::Hours)
             ),
             "correct this machine's clock",
         ),
         Ok((from, to)) => {
             let remaining = to.duration_since(now).unwrap_or_default();
             let lifetime = to.duration_since(from).unwrap_or_default();
-            let found = format!("valid for {}", format_duration(remaining));
+            let found = format!("valid for {}", duration_in_words(remaining, Precision::Hours));
             if remaining.is_zero() {
                 Finding::failure(
                     SUBJECT,
@@ -92,9 +93,4 @@ fn check_certificate(credentials: &Credentials, now: SystemTime) -> Finding {
             }
         }
     }
-}
-
-fn format_duration(time: Duration) -> String {
-    let hours = time.as_secs() / 3600;
-    if hours >= 48 { format!("{} days", hours / 24) } else { format!("{hours} hours") }
 }

@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use swarm_model::{
     HostPort, Node, NodeId, PortMode, PortSpec, Protocol, ProxySettings, Route, Service, ServiceSpec,
+    shell_quote,
 };
 
 use super::ports::reserved_ports;
 use super::{Admission, PendingClaims};
-use crate::scheduler::shell_quote;
 use crate::store::{ProxyExclusion, ProxyPlacement, Store, host_mode_port};
 use crate::views::{ApiError, wording};
 

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use swarm_model::{FallbackFile, FallbackFiles, OperatorRole, Volume, VolumeHostPath, VolumeScope};
+use swarm_model::{
+    FallbackFile, FallbackFiles, OperatorRole, Volume, VolumeHostPath, VolumeScope, single_quote,
+};
 
 use super::{Admission, AdmissionDecision, AdmittedCommand, Command, CommandSubject};
 use crate::store::Action;
@@ -107,7 +109,7 @@ impl Admission<'_> {
                     "cannot back a volume with {path}: deployers such as {} could no longer deploy its \
                      services. First allow the path: swarmctl cluster update --bind-path-add {}",
                     deployer.name,
-                    shell_quote(path)
+                    single_quote(path)
                 )))
             }
             Some(_) | None => Ok(()),
@@ -154,7 +156,7 @@ impl Admission<'_> {
                      bind mount does. An admin can allow the path for deployers: swarmctl cluster update \
                      --bind-path-add {}",
                     directory.path,
-                    shell_quote(&directory.path)
+                    single_quote(&directory.path)
                 )))
             }
             _ => Ok(()),
@@ -174,8 +176,4 @@ impl Admission<'_> {
             _ => Ok(()),
         }
     }
-}
-
-fn shell_quote(path: &str) -> String {
-    format!("'{}'", path.replace('\'', r"'\''"))
 }

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use swarm_model::units::{Precision, duration_in_words};
 use swarm_model::{
     DesiredState, NodeState, Outcome, RestartCondition, RestoredPreview, Service, Stack, StackState,
     StackStatus, Task, TaskState, Timestamp, UpdateState, UpdateStatus, legacy_text,
@@ -18,8 +19,8 @@ use crate::admission::network::RemoveNetwork;
 use crate::admission::stack::RemoveStack;
 use crate::observed::ObservedState;
 use crate::orchestrator::{
-    StatusReason, TaskRun, adds_slots, crash_reason, format_duration, has_autoscaled_minimum, is_of_update,
-    newest_per_slot, not_ready_reason, rollback_repeats_work,
+    StatusReason, TaskRun, adds_slots, crash_reason, has_autoscaled_minimum, is_of_update, newest_per_slot,
+    not_ready_reason, rollback_repeats_work,
 };
 use crate::placement::PlanState;
 use crate::store::{Action, Store, stack_of};
@@ -348,7 +349,7 @@ impl DeploymentCheck<'_> {
                     || "run `swarmctl service ps` to see why".to_owned(),
                     |reason| reason.to_string(),
                 );
-                let timeout = format_duration(timeout);
+                let timeout = duration_in_words(timeout, Precision::Exact);
                 DeployProgress::Failed(format!(
                     "timed out after {timeout} waiting for all tasks to run: {cause}"
                 ))

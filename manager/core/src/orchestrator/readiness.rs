@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use swarm_model::units::{Precision, duration_in_words};
 use swarm_model::{DesiredState, HealthState, Route, TaskId, UpdateOrder};
 
 use super::NodeCondition;
@@ -108,14 +109,5 @@ pub(super) fn missing_port_status<'a>(
 }
 
 pub(crate) fn not_ready_reason(timeout: Duration, cause: &str) -> String {
-    format!("the task is still not ready after {}: {cause}", format_duration(timeout))
-}
-
-/// Formats a duration, e.g. as `10 minutes` or `90 seconds`.
-pub(crate) fn format_duration(duration: Duration) -> String {
-    match duration.as_secs() {
-        1 => "1 second".to_owned(),
-        seconds if seconds > 60 && seconds % 60 == 0 => format!("{} minutes", seconds / 60),
-        seconds => format!("{seconds} seconds"),
-    }
+    format!("the task is still not ready after {}: {cause}", duration_in_words(timeout, Precision::Exact))
 }

@@ -39,11 +39,11 @@ fn certificate_problem(view: &LeaderView<'_>, host: &str, now: Timestamp) -> Opt
         None if failure.is_none() => (false, "certificate pending", "does not work yet".to_owned()),
         None => (false, "no certificate", "does not work".to_owned()),
         Some(issued) if now >= issued.valid_until => {
-            let age = wording::duration_in_words(now.since(issued.valid_until));
+            let age = wording::duration_in_words(now.since(issued.valid_until), wording::Precision::Rounded);
             (false, "certificate expired", format!("has a certificate that expired {age} ago"))
         }
         Some(issued) if now < issued.valid_from => {
-            let wait = wording::duration_in_words(issued.valid_from.since(now));
+            let wait = wording::duration_in_words(issued.valid_from.since(now), wording::Precision::Rounded);
             (false, "certificate not valid yet", format!("has a certificate that becomes valid in {wait}"))
         }
         Some(issued) => {
@@ -57,7 +57,7 @@ fn certificate_problem(view: &LeaderView<'_>, host: &str, now: Timestamp) -> Opt
                 state,
                 format!(
                     "has a certificate that expires in {}",
-                    wording::duration_in_words(issued.valid_until.since(now))
+                    wording::duration_in_words(issued.valid_until.since(now), wording::Precision::Rounded)
                 ),
             )
         }
@@ -72,7 +72,7 @@ fn certificate_problem(view: &LeaderView<'_>, host: &str, now: Timestamp) -> Opt
         }
         _ if lacks_provider => (NO_DNS_PROVIDER.to_owned(), None),
         (_, Some(failure)) => {
-            let pause = wording::duration_in_words(failure.retry_at.since(now));
+            let pause = wording::duration_in_words(failure.retry_at.since(now), wording::Precision::Rounded);
             (
                 format!("{}; the next attempt is in {pause}", failure.reason),
                 Some(format!("swarmctl route renew {}", host.replace('*', "\\*"))),

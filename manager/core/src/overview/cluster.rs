@@ -328,9 +328,13 @@ fn missed_backup(
         None => return None,
     };
     Some(match schedule.last_backup_at().and(age) {
-        Some(age) => {
-            (since, format!("{cause}; the last complete backup is {} old", wording::duration_in_words(age)))
-        }
+        Some(age) => (
+            since,
+            format!(
+                "{cause}; the last complete backup is {} old",
+                wording::duration_in_words(age, wording::Precision::Rounded)
+            ),
+        ),
         None => (since, format!("{cause}; the schedule has made no backup yet")),
     })
 }

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use swarm_model::{HeldData, Holder, NodeState, ObjectKind, Service, Timestamp, VolumeHold, VolumeOperation};
+use swarm_model::{
+    HeldData, Holder, NodeState, ObjectKind, Service, Timestamp, VolumeHold, VolumeOperation, shell_quote,
+};
 
 use super::{Activity, Problem, Remedy, Subject};
 use crate::scheduler::reason::{BlockReason, UnplacedReason};
-use crate::scheduler::shell_quote;
 use crate::views::LeaderView;
 
 /// Tries to place the tasks of an asleep service, and reports the obstacle that a request would meet.

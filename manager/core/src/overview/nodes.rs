@@ -88,7 +88,7 @@ pub(super) fn node_problem(
             let left = view.observed.certificate_expires_in(node.id, now)?;
             let cause = format!(
                 "the node's certificate expires in {} and has not been renewed",
-                wording::duration_in_words(left)
+                wording::duration_in_words(left, wording::Precision::Rounded)
             );
             let renew = vec![Remedy::on_host(&name, "swarmctl cluster renew")];
             Some(Problem { is_warning: true, ..new("certificate ends", now, cause, renew) })

@@ -97,7 +97,10 @@ fn describe_change((at, change): (Timestamp, &ChangeRecord), since: Timestamp) -
         "relocate" => "moved the service to another node without its data".to_owned(),
         _ => describe_update(change),
     };
-    format!("{who} {what} {} earlier", wording::duration_in_words(since.since(at)))
+    format!(
+        "{who} {what} {} earlier",
+        wording::duration_in_words(since.since(at), wording::Precision::Rounded)
+    )
 }
 
 fn describe_update(change: &ChangeRecord) -> String {

@@ -49,8 +49,8 @@ use waiting::WaitingRequests;
 
 pub(crate) use constraint_classes::{matches_placement, supports_platform};
 pub use rejection::{ClosestNode, Exclusion, ExclusionCause, NearMiss, PlacementRejection};
+pub(crate) use suggestions::size_argument;
 pub use suggestions::{PlacementFix, SettingChange};
-pub(crate) use suggestions::{shell_quote, size_argument};
 
 #[derive(Debug, Default)]
 pub struct Scheduler {

@@ -1,6 +1,6 @@
 //! The smallest changes that would let a rejected task fit, and the commands that make them.
 
-use swarm_model::{Constraint, ConstraintKey, ConstraintOperator, Resources};
+use swarm_model::{Constraint, ConstraintKey, ConstraintOperator, Resources, shell_quote};
 
 use super::nodes::NodeEntry;
 use super::rejection::ExclusionCause;
@@ -206,12 +206,6 @@ impl SettingChange {
 /// Formats bytes as a command-line value, rounded down to whole MiB.
 pub(crate) fn size_argument(bytes: u64) -> String {
     if bytes.is_multiple_of(GIB) { format!("{}G", bytes / GIB) } else { format!("{}M", bytes / MIB) }
-}
-
-/// Quotes text as one shell word. Keys and values of constraints contain no single quotes.
-pub(crate) fn shell_quote(text: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=".contains(c);
-    if text.chars().all(plain) { text.to_owned() } else { format!("'{text}'") }
 }
 
 #[cfg(test)]

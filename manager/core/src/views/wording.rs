@@ -1,26 +1,11 @@
 //! Formats numbers, names and durations for use in English sentences.
 
-use std::time::Duration;
-
+pub use swarm_model::units::{Precision, count_with_noun, duration_in_words};
 use swarm_model::{ContainerSpec, Node, ServiceSpec};
 
 use crate::store::{Store, stack_of};
 
 const MAX_LISTED_NAMES: usize = 3;
-
-/// Spells out numbers up to twelve (`two`), and uses digits above that (`13`).
-pub fn number_in_words(number: usize) -> String {
-    const NUMBER_WORDS: [&str; 13] = [
-        "no", "one", "two", "three", "four", "five", "six", "seven", "eight", "nine", "ten", "eleven",
-        "twelve",
-    ];
-    NUMBER_WORDS.get(number).map_or_else(|| number.to_string(), |word| (*word).to_owned())
-}
-
-/// Formats a count with its noun, e.g. `two services`.
-pub fn count_with_noun(amount: usize, noun: &str) -> String {
-    format!("{} {noun}{}", number_in_words(amount), if amount == 1 { "" } else { "s" })
-}
 
 /// Joins names into a list, e.g. `a`, `a and b` or `a, b, c and 7 more`.
 pub fn join_names(names: &[String], count: usize) -> String {
@@ -47,17 +32,6 @@ pub fn single_line(text: &str) -> String {
         text.push('…');
     }
     text
-}
-
-/// Formats a duration in the largest unit that is still precise enough, e.g. `six minutes`.
-pub fn duration_in_words(time: Duration) -> String {
-    let seconds = usize::try_from(time.as_secs()).unwrap_or(usize::MAX);
-    match seconds {
-        0..60 => count_with_noun(seconds.max(1), "second"),
-        60..7_200 => count_with_noun(seconds / 60, "minute"),
-        7_200..172_800 => count_with_noun(seconds / 3_600, "hour"),
-        _ => count_with_noun(seconds / 86_400, "day"),
-    }
 }
 
 /// Returns the service name without its stack prefix, e.g. `worker` for `shop_worker`.
@@ -102,14 +76,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn formats_lists_counts_and_durations() {
+    fn formats_lists_and_counts() {
         let names = ["a", "b", "c", "d"].map(str::to_owned);
         assert_eq!(join_names(&names[..1], 1), "a");
         assert_eq!(join_names(&names[..3], 3), "a, b and c");
         assert_eq!(join_names(&names, 40), "a, b, c and 37 more");
         assert_eq!(capitalize(&count_with_noun(2, "service")), "Two services");
-        assert_eq!(duration_in_words(Duration::from_secs(6 * 60 + 5)), "six minutes");
-        assert_eq!(duration_in_words(Duration::from_millis(20)), "one second");
-        assert_eq!(duration_in_words(Duration::from_secs(40)), "40 seconds");
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 
+use crate::units::{Notation, format_duration};
 use crate::{Cors, ForwardAuth, Hsts, RateLimit, Route, RouteTls, Sticky, units};
 
 type Parsed<T> = Result<T, &'static str>;
@@ -53,17 +54,6 @@ pub fn protocol(text: &str) -> Parsed<(bool, bool)> {
 fn duration(text: &str) -> Option<Duration> {
     let nanos = u64::try_from(units::parse_duration(text)?).ok()?;
     Some(Duration::from_micros((nanos + 500) / 1_000))
-}
-
-pub fn format_duration(duration: Duration) -> String {
-    match duration.as_secs() {
-        seconds if seconds == 0 || duration.subsec_nanos() != 0 => {
-            format!("{duration:?}").replace("0ns", "0s")
-        }
-        seconds if seconds.is_multiple_of(3_600) => format!("{}h", seconds / 3_600),
-        seconds if seconds.is_multiple_of(60) => format!("{}m", seconds / 60),
-        seconds => format!("{seconds}s"),
-    }
 }
 
 /// Rejects 0, which the API would replace with the default.
@@ -145,7 +135,7 @@ pub fn set_rate(limit: &mut RateLimit, text: &str) -> Parsed<()> {
 }
 
 pub fn format_rate(limit: &RateLimit) -> String {
-    let period = format_duration(limit.period);
+    let period = format_duration(limit.period, Notation::SingleUnit);
     let unit = period.strip_prefix('1').filter(|unit| matches!(*unit, "s" | "m" | "h"));
     format!("{}/{}", limit.requests, unit.unwrap_or(&period))
 }

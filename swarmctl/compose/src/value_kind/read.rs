@@ -97,9 +97,7 @@ impl Kind {
             }
             (Self::Size, Value::Int(_)) => value.clone(),
             (Self::Size, Value::Text(text)) => Value::Int(units::parse_size(text)?),
-            (Self::Duration, Value::Text(text)) => {
-                Value::Text(units::format_duration(units::parse_duration(text)?))
-            }
+            (Self::Duration, Value::Text(text)) => Value::Text(units::normalize_duration(text)?),
             (Self::FileMode, Value::Int(0..)) => value.clone(),
             (Self::FileMode, Value::Text(text)) => Value::Int(i64::from_str_radix(text, 8).ok()?.into()),
             (Self::TextOrInt, Value::Text(_)) => value.clone(),

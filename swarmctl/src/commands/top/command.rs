@@ -1,6 +1,6 @@
 //! The command lines that `top` proposes and runs. They always run `swarmctl`, and never pass through a shell.
 
-use std::borrow::Cow;
+use swarm_model::shell_quote;
 
 use super::rows::is_unsafe_char;
 
@@ -35,12 +35,6 @@ impl CommandLine {
         let text = words.iter().fold("swarmctl".to_owned(), |text, word| text + " " + &shell_quote(word));
         Self { text, args: words.iter().map(|word| (*word).to_owned()).collect() }
     }
-}
-
-fn shell_quote(word: &str) -> Cow<'_, str> {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,@+".contains(c);
-    let is_plain = !word.is_empty() && word.chars().all(is_plain);
-    if is_plain { word.into() } else { shlex::try_quote(word).unwrap_or_default() }
 }
 
 /// Whether `text` is short and free of control characters, and thus safe to run, copy or paste.

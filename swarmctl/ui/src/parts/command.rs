@@ -1,6 +1,7 @@
 //! Renders a command line with Copy and Run buttons. Run executes exactly the displayed text.
 
 use maud::{Markup, html};
+use swarm_model::shell_quote;
 
 use super::{AccessLevel, RenderContext};
 use crate::text::is_printable;
@@ -25,18 +26,11 @@ pub fn command_line(command: &str, options: &[(&str, String)], name: &str) -> St
     let mut words = vec![format!("swarmctl {command}")];
     for (flag, value) in options.iter().filter(|(_, value)| !value.is_empty()) {
         let separator = if value.starts_with('-') { '=' } else { ' ' };
-        words.push(format!("{flag}{separator}{}", quote(value)));
+        words.push(format!("{flag}{separator}{}", shell_quote(value)));
     }
     words.extend(name.starts_with('-').then(|| "--".to_owned()));
-    words.push(quote(name));
+    words.push(shell_quote(name));
     words.join(" ")
-}
-
-/// Quotes a word for a POSIX shell.
-fn quote(word: &str) -> String {
-    let is_plain =
-        !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "_-./:=@".contains(c));
-    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
 }
 
 fn command_form(before: &str, line: &str, run: Option<&str>) -> Markup {

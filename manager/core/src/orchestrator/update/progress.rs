@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use swarm_model::units::{Precision, duration_in_words};
 use swarm_model::{DesiredState, Outcome, RestartCondition, TaskState, Timestamp, UpdatePolicy};
 
 use crate::orchestrator::plan_builder::PlanBuilder;
-use crate::orchestrator::readiness::{self, format_duration, not_ready_reason};
+use crate::orchestrator::readiness::{self, not_ready_reason};
 use crate::orchestrator::restart::{self, RestartDecision};
 use crate::orchestrator::slot::Slot;
 use crate::orchestrator::slot_task::SlotTask;
@@ -374,7 +375,7 @@ fn started_slot_stage(slot: &Slot<'_>, target: &TargetSpec<'_>, builder: &mut Pl
 }
 
 fn timed_out_stage(target: &TargetSpec<'_>, reason: &str) -> SlotStage {
-    let timeout = format_duration(target.service.spec.readiness.timeout());
+    let timeout = duration_in_words(target.service.spec.readiness.timeout(), Precision::Exact);
     SlotStage::Failed(format!("the new task is still not running after {timeout}: {reason}"))
 }
 

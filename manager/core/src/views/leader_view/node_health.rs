@@ -18,7 +18,8 @@ impl LeaderView<'_> {
             .map(|shortage| (NodeCheck::Disk, FaultScope::NewTasks, shortage.to_owned()));
         let clock = self.observed.clock_skew(node, self.node).map(|(skew, is_ahead)| {
             let direction = if is_ahead { "ahead of" } else { "behind" };
-            let (skew, leader) = (wording::duration_in_words(skew), self.hostname(self.node));
+            let (skew, leader) =
+                (wording::duration_in_words(skew, wording::Precision::Rounded), self.hostname(self.node));
             (
                 NodeCheck::Clock,
                 FaultScope::Node,

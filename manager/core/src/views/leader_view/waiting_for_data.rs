@@ -8,13 +8,12 @@ use std::time::Duration;
 
 use swarm_model::{
     Availability, ConstraintKey, ConstraintOperator, CopyProgress, MoveState, Node, NodeId, NodeState,
-    OnNodeLoss, Refresh, Service, ServiceSpec, ShutdownNotice, Task, Volume,
+    OnNodeLoss, Refresh, Service, ServiceSpec, ShutdownNotice, Task, Volume, shell_quote,
 };
 
 use super::LeaderView;
 use crate::orchestrator::placement_rules;
 use crate::scheduler::reason::BlockReason;
-use crate::scheduler::shell_quote;
 use crate::store::volumes_of_slot;
 use crate::views::WarmCopyView;
 use crate::views::wording;
