@@ -56,7 +56,7 @@ pub use executor::{
 pub use images::OpenImagesError;
 pub use manager_connections::{Managers, UnreachableError};
 pub use name_server::process as dns_server;
-pub use node_description::describe_node;
+pub use node_description::{describe_node, unsupported_limits};
 pub use node_health::mount_probe;
 pub use node_to_node::{BlockingStream, ExpectedVolume, NODE_PORT, VolumeTransfers};
 pub use shutdown::ShutdownHandle;

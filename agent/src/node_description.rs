@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
+use std::sync::OnceLock;
 
-use swarm_model::{EngineDescription, Platform, Resources};
+use swarm_model::{EngineDescription, Platform, Resources, UnsupportedLimits};
+use swarm_runtime::{CgroupLayout, Limit};
 
 const NANOS_PER_CPU: u64 = 1_000_000_000;
 
@@ -24,6 +26,7 @@ pub fn describe_node(
         version,
         generic_resources: [].into(),
         devices: [].into(),
+        unsupported_limits: unsupported_limits(),
     }
 }
 
@@ -35,6 +38,23 @@ fn cpu_count() -> u64 {
 pub(crate) fn memory_bytes() -> u64 {
     let info = rustix::system::sysinfo();
     (info.totalram as u64).saturating_mul(info.mem_unit.into())
+}
+
+/// Probes the host's cgroups once, because their controllers are chosen at boot.
+pub fn unsupported_limits() -> UnsupportedLimits {
+    static PROBED: OnceLock<UnsupportedLimits> = OnceLock::new();
+    *PROBED.get_or_init(|| {
+        let layout = CgroupLayout::detect();
+        let lacks = |limit| !layout.as_ref().is_ok_and(|it| it.supports(limit));
+        UnsupportedLimits {
+            memory: lacks(Limit::Memory),
+            swap: lacks(Limit::Swap),
+            cpu_quota: lacks(Limit::CpuQuota),
+            cpu_shares: lacks(Limit::CpuShares),
+            cpuset: lacks(Limit::Cpuset),
+            pids: lacks(Limit::Pids),
+        }
+    })
 }
 
 #[cfg(test)]

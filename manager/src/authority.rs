@@ -337,6 +337,7 @@ impl ClusterAuthority {
             version: String::new(),
             generic_resources: [].into(),
             devices: [].into(),
+            unsupported_limits: Default::default(),
         };
         let manager_address = match role {
             NodeRole::Worker => None,

@@ -44,7 +44,7 @@ mod signal;
 mod start_inputs;
 mod sys;
 
-pub use cgroup::{CgroupError, DeviceRule, Usage};
+pub use cgroup::{CgroupError, CgroupLayout, DeviceRule, Limit, Usage};
 pub use confidential::{ConfidentialData, FileAccess, InjectedFile};
 pub use container::{Container, ContainerProcess};
 pub use disk_usage::{DiskUsage, stored_bytes};

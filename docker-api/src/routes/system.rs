@@ -100,14 +100,6 @@ fn constant_info() -> docker::SystemInfo {
         default_runtime: Some("swarmd".to_owned()),
         isolation: Some(docker::SystemInfoIsolationEnum::EMPTY),
         live_restore_enabled: Some(true),
-        memory_limit: Some(true),
-        swap_limit: Some(true),
-        cpu_cfs_period: Some(true),
-        cpu_cfs_quota: Some(true),
-        cpu_shares: Some(true),
-        cpu_set: Some(true),
-        pids_limit: Some(true),
-        ipv4_forwarding: Some(true),
         oom_kill_disable: Some(false),
         debug: Some(false),
         experimental_build: Some(false),
@@ -143,14 +135,14 @@ pub async fn info(call: ApiCall) -> Result {
         ..constant_info()
     };
     // The `Local` gRPC service exists only on a node's own socket.
-    match cluster.local().status(v1::LocalStatusRequest {}).await.ok().map(tonic::Response::into_inner) {
+    let local = cluster.local().status(v1::LocalStatusRequest {}).await.ok().map(tonic::Response::into_inner);
+    // A member of a cluster keeps forwarding on, and a remote caller sees only members.
+    info.ipv4_forwarding = Some(!local.as_ref().is_some_and(|it| it.ipv4_forwarding_off));
+    match local {
         Some(local) if local.locked || local.role() != v1::NodeRole::Manager => {
             describe_non_manager(&mut info, local)
         }
-        local => {
-            describe_cluster(&mut info, cluster, local.map(|it| it.node_id).or(cluster.node_id.clone()))
-                .await?
-        }
+        local => describe_cluster(&mut info, cluster, local).await?,
     }
     json(info)
 }
@@ -164,6 +156,7 @@ fn describe_non_manager(info: &mut docker::SystemInfo, local: v1::LocalStatus) {
     let manager = |address| docker::PeerNode { node_id: None, addr: Some(address) };
     info.id = Some(local.node_id.clone());
     info.name = Some(local.hostname);
+    describe_limits(info, local.unsupported_limits);
     info.swarm = Some(docker::SwarmInfo {
         node_id: Some(local.node_id),
         node_addr: Some(local.data_address),
@@ -175,11 +168,11 @@ fn describe_non_manager(info: &mut docker::SystemInfo, local: v1::LocalStatus) {
     });
 }
 
-/// Fills in the cluster's details. Without a `node_id` (a remote caller), `/info` describes the leader.
+/// Fills in the cluster's details. For a remote caller, `/info` describes the leader.
 async fn describe_cluster(
     info: &mut docker::SystemInfo,
     cluster: &Cluster,
-    node_id: Option<String>,
+    local: Option<v1::LocalStatus>,
 ) -> Result<()> {
     let (settings, nodes, images, containers) = tokio::try_join!(
         cluster.settings(),
@@ -187,6 +180,7 @@ async fn describe_cluster(
         cluster.list_images(),
         Container::list(cluster, |_| true)
     )?;
+    let node_id = local.as_ref().map(|it| it.node_id.clone()).or(cluster.node_id.clone());
     let node_id = node_id.unwrap_or_else(|| settings.leader_id.clone());
     let node = nodes.iter().find(|node| node.id == node_id).cloned().unwrap_or_default();
     let engine = node.engine.unwrap_or_default();
@@ -199,6 +193,7 @@ async fn describe_cluster(
     info.architecture = engine.platform.map(|platform| machine_name(&platform.arch));
     info.generic_resources = non_default(&generic_resources(&engine.generic_resources));
     info.warnings = non_default(&swarm_settings::warnings(&settings));
+    describe_limits(info, local.and_then(|it| it.unsupported_limits).or(engine.unsupported_limits));
     info.labels = Some(engine.labels.iter().map(|(key, value)| format!("{key}={value}")).collect());
     info.ncpu = Some(to_signed(resources.cpu_nanos / 1_000_000_000));
     info.mem_total = Some(to_signed(resources.memory_bytes));
@@ -221,4 +216,37 @@ async fn describe_cluster(
         cluster: Some(cluster_info(&settings, cluster.is_restricted)),
     });
     Ok(())
+}
+
+/// Reports the limits that the node can apply, and warns about the others.
+fn describe_limits(info: &mut docker::SystemInfo, unsupported: Option<v1::UnsupportedLimits>) {
+    let v1::UnsupportedLimits { memory, swap, cpu_quota, cpu_shares, cpuset, pids } =
+        unsupported.unwrap_or_default();
+    for (field, is_unsupported, name) in [
+        (&mut info.memory_limit, memory, "memory limit"),
+        (&mut info.swap_limit, swap, "swap limit"),
+        (&mut info.cpu_cfs_quota, cpu_quota, "cpu cfs quota"),
+        (&mut info.cpu_cfs_period, cpu_quota, "cpu cfs period"),
+        (&mut info.cpu_shares, cpu_shares, "cpu shares"),
+        (&mut info.cpu_set, cpuset, "cpuset"),
+        (&mut info.pids_limit, pids, "pids limit"),
+    ] {
+        *field = Some(!is_unsupported);
+        if is_unsupported {
+            info.warnings.get_or_insert_default().push(format!("WARNING: No {name} support"));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unsupported_limit_is_reported_with_a_warning() {
+        let mut info = constant_info();
+        describe_limits(&mut info, Some(v1::UnsupportedLimits { swap: true, ..Default::default() }));
+        assert_eq!((info.memory_limit, info.swap_limit), (Some(true), Some(false)));
+        assert_eq!(info.warnings.unwrap(), ["WARNING: No swap limit support"]);
+    }
 }

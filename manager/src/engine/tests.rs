@@ -81,6 +81,7 @@ pub fn new_node(number: u128) -> NewNode {
             version: "test".to_owned(),
             generic_resources: [].into(),
             devices: [].into(),
+            unsupported_limits: Default::default(),
         },
         manager_address: Some(format!("192.168.0.{number}:2377")),
     }

@@ -67,6 +67,7 @@ pub fn engine(hostname: &str) -> EngineDescription {
         version: "test".to_owned(),
         generic_resources: [].into(),
         devices: [].into(),
+        unsupported_limits: Default::default(),
     }
 }
 

@@ -128,7 +128,7 @@ pub use network::{
 };
 pub use node::{
     Availability, EngineDescription, MAX_CERTIFICATE_LIFE, Node, NodeRole, NodeSpec, NodeState, Platform,
-    RemovedNode,
+    RemovedNode, UnsupportedLimits,
 };
 pub use node_health::{FaultScope, HealthReport, NodeCheck, NodeFault};
 pub use oidc::{CiJob, OidcClaims, OidcMismatch, OidcProvider, OidcRule};

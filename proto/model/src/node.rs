@@ -64,6 +64,19 @@ pub struct EngineDescription {
     /// The node's CDI device names: see [`crate::split_device_name`].
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub devices: BTreeSet<String>,
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub unsupported_limits: UnsupportedLimits,
+}
+
+/// The cgroup limits that a node's kernel cannot apply. Nodes before state format 15 report none.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnsupportedLimits {
+    pub memory: bool,
+    pub swap: bool,
+    pub cpu_quota: bool,
+    pub cpu_shares: bool,
+    pub cpuset: bool,
+    pub pids: bool,
 }
 
 /// A node's replicated state.

@@ -21,7 +21,9 @@ messages! {
         version,
         generic_resources: generic_supplies,
         devices: decode_devices,
+        unsupported_limits: or_empty,
     }
+    UnsupportedLimits { memory, swap, cpu_quota, cpu_shares, cpuset, pids }
     Platform { os, arch; finish(canonical_platform) }
     Machine { addresses_since_boot: machine_addresses, id, address as data_address: named("data address"), is_duplicate }
 }

@@ -21,6 +21,17 @@ pub struct CgroupLayout {
     cpuset_mount: Option<PathBuf>,
 }
 
+/// A limit that depends on the configuration of the kernel.
+#[derive(Debug, Clone, Copy)]
+pub enum Limit {
+    Memory,
+    Swap,
+    CpuQuota,
+    CpuShares,
+    Cpuset,
+    Pids,
+}
+
 impl CgroupLayout {
     /// Reads the cgroup mounts of the caller's mount namespace.
     pub fn detect() -> io::Result<Self> {
@@ -68,6 +79,33 @@ impl CgroupLayout {
             let path = PathBuf::from(target);
             self.legacy.push(LegacyDirectory { controllers, path });
         }
+    }
+
+    /// Whether this host can apply the limit. No cgroup is created.
+    pub fn supports(&self, limit: Limit) -> bool {
+        // Some limits need a file that their controller may lack.
+        let (controller, files) = match limit {
+            Limit::Memory => (Controller::Memory, None),
+            Limit::Swap => (Controller::Memory, Some(("memory.memsw.limit_in_bytes", "memory.swap.max"))),
+            Limit::CpuQuota => (Controller::Cpu, Some(("cpu.cfs_quota_us", "cpu.max"))),
+            Limit::CpuShares => (Controller::Cpu, Some(("cpu.shares", "cpu.weight"))),
+            Limit::Cpuset if self.cpuset_mount.is_some() => return true,
+            Limit::Cpuset => (Controller::Cpuset, None),
+            Limit::Pids => (Controller::Pids, None),
+        };
+        if let Some(mount) = self.legacy.iter().find(|mount| mount.controllers.contains(&controller)) {
+            return files.is_none_or(|(name, _)| mount.path.join(name).exists());
+        }
+        let has_controller = |path: &Path| {
+            let names = read_text(&path.join("cgroup.controllers")).unwrap_or_default();
+            names.split_ascii_whitespace().any(|name| name == controller.name())
+        };
+        let Some(root) = self.unified.as_deref().filter(|root| has_controller(root)) else { return false };
+        // The v2 root has no limit files. If no child uses the controller yet, the file is assumed to exist.
+        let mut children = fs::read_dir(root).into_iter().flatten().flatten().map(|entry| entry.path());
+        files
+            .zip(children.find(|path| has_controller(path)))
+            .is_none_or(|((_, name), child)| child.join(name).exists())
     }
 
     pub fn has_legacy(&self, controller: Controller) -> bool {
@@ -186,5 +224,20 @@ mod tests {
         let cgroup = layout.cgroup(Path::new("swarm"), "web.1", CpusetMode::Separate);
         let expect = Path::new("/sys/fs/cgroup/swarm/web.1");
         assert_eq!(cgroup.container_view(), CgroupView::Unified(expect));
+    }
+
+    #[test]
+    fn a_limit_needs_its_controller_and_its_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path();
+        fs::create_dir(root.join("child")).unwrap();
+        for name in ["cgroup.controllers", "child/cgroup.controllers", "child/cpu.max", "cpu.cfs_quota_us"] {
+            fs::write(root.join(name), "cpu memory").unwrap();
+        }
+        for kind in ["cgroup2 none rw", "cgroup none rw,cpu,memory"] {
+            let layout = CgroupLayout::parse(&format!("1 1 0:1 / {} rw - {kind}", root.display()));
+            let limits = [Limit::Memory, Limit::CpuQuota, Limit::Swap, Limit::Cpuset, Limit::Pids];
+            assert_eq!(limits.map(|it| layout.supports(it)), [true, true, false, false, false], "{kind}");
+        }
     }
 }

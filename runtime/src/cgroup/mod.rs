@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 pub use devices::{DeviceFilter, DeviceRule};
-pub use layout::CgroupLayout;
+pub use layout::{CgroupLayout, Limit};
 pub use limits::{CgroupSetting, cpu_weight};
 pub use shims::{ShimCgroup, join};
 pub use usage::Usage;

@@ -36,7 +36,10 @@ impl LocalService {
 
     async fn status_response(&self) -> Response<v1::LocalStatus> {
         let node = &self.0;
+        let forwarding = std::fs::read_to_string("/proc/sys/net/ipv4/ip_forward");
         let mut status = v1::LocalStatus {
+            unsupported_limits: Some((&swarm_agent::unsupported_limits()).into()),
+            ipv4_forwarding_off: forwarding.is_ok_and(|it| it.trim() == "0"),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             hostname: node.config.hostname.clone(),
             ..Default::default()

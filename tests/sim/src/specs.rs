@@ -46,6 +46,7 @@ pub fn engine(host: usize) -> EngineDescription {
             _ => BTreeMap::new(),
         },
         devices: [].into(),
+        unsupported_limits: Default::default(),
     }
 }
 

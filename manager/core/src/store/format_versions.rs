@@ -46,7 +46,7 @@
 //!   and failure causes; route rules; proxy settings; DNS-01, external account binding and renewal information.
 //! - 15: fallback files of host paths; `noexec` and `nosymfollow` for bind mounts; the releases that deployed a
 //!   stack's services; the route ports that a finished task served; the trash; the storage of project paths; volumes
-//!   and slots that no container has used; service kinds.
+//!   and slots that no container has used; service kinds; the limits that a node cannot apply.
 
 #[macro_use]
 mod macros;
@@ -464,8 +464,10 @@ structs! {
     EngineDescription {
         hostname, platform, resources, labels, data_address, version,
         #[since(4, "swarmd --node-generic-resource")] generic_resources,
-        #[since(5, "CDI devices on nodes")] devices
+        #[since(5, "CDI devices on nodes")] devices,
+        #[since(15, "")] unsupported_limits
     }
+    UnsupportedLimits { memory, swap, cpu_quota, cpu_shares, cpuset, pids }
     Actor { name, role }
     OperatorAccount {
         id, name, role, created_at, created_by, invitation, registration,

@@ -85,6 +85,7 @@ fn engine(hostname: &str) -> EngineDescription {
         version: "0.1.0".to_owned(),
         generic_resources: [].into(),
         devices: [].into(),
+        unsupported_limits: Default::default(),
     }
 }
 

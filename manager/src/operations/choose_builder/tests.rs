@@ -17,6 +17,7 @@ fn node(id: u128, role: NodeRole, arch: &str) -> NodeView {
         version: String::new(),
         generic_resources: Default::default(),
         devices: Default::default(),
+        unsupported_limits: Default::default(),
     };
     let node = Node {
         id: NodeId::from_u128(id),

@@ -87,5 +87,6 @@ pub fn fake_engine(hostname: &str, data_address: Ipv4Addr) -> EngineDescription 
         version: env!("CARGO_PKG_VERSION").to_owned(),
         generic_resources: [].into(),
         devices: [].into(),
+        unsupported_limits: Default::default(),
     }
 }

@@ -80,6 +80,7 @@ impl Host {
                 version: String::new(),
                 generic_resources: [].into(),
                 devices: [].into(),
+                unsupported_limits: Default::default(),
             },
             index: 1,
             next_address: 0,

@@ -114,6 +114,7 @@ fn engine(number: u32) -> EngineDescription {
         version: "bench".to_owned(),
         generic_resources: [].into(),
         devices: [].into(),
+        unsupported_limits: Default::default(),
     }
 }
 

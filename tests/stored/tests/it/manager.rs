@@ -88,6 +88,7 @@ fn config(recording: &Recording, directory: &str) -> ManagerConfig {
         version: "test".to_owned(),
         generic_resources: [].into(),
         devices: [].into(),
+        unsupported_limits: Default::default(),
     };
     ManagerConfig {
         directory: recording.path(directory),

@@ -32,6 +32,7 @@ pub fn config() -> CoreConfig {
         version: "0".to_owned(),
         generic_resources: [].into(),
         devices: [].into(),
+        unsupported_limits: Default::default(),
     };
     let parallelism = Parallelism { prepare: 2, start: 1, remove: 1 };
     let managers = vec!["m1:1".to_owned()];

@@ -76,6 +76,7 @@ impl RandomCluster {
                 version: String::new(),
                 generic_resources: [("gpu".to_owned(), GenericSupply::Count(self.roll(0..4)))].into(),
                 devices: [].into(),
+                unsupported_limits: Default::default(),
             },
             index: number as u16,
             next_address: 0,

@@ -256,6 +256,7 @@ impl SchedulerPair {
                 version: String::new(),
                 generic_resources: [("gpu".to_owned(), GenericSupply::Count(u64::from(cpu % 3)))].into(),
                 devices: if cpu % 2 == 0 { [DEVICE.to_owned()].into() } else { [].into() },
+                unsupported_limits: Default::default(),
             },
             index: id.into(),
             next_address: 0,

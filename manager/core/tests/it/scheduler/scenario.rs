@@ -137,6 +137,7 @@ impl Scenario {
             version: String::new(),
             generic_resources: words.generic.clone(),
             devices: words.placement.devices.iter().cloned().collect(),
+            unsupported_limits: Default::default(),
         };
         let node = Node {
             id,
