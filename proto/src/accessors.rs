@@ -1,6 +1,6 @@
 //! Reads the nested, optional fields of API objects, for clients.
 
-use swarm_model::Constraint;
+use swarm_model::{Constraint, Verb};
 
 use crate::v1::{self, TaskState};
 
@@ -68,5 +68,11 @@ impl v1::Node {
         let engine = self.engine.clone().and_then(|it| it.try_into().ok());
         let (Ok(id), Some(spec), Some(engine)) = (self.id.parse(), spec, engine) else { return false };
         constraint.matches_parts(id, &spec, &engine)
+    }
+}
+
+impl v1::Event {
+    pub fn verb(&self) -> Verb {
+        Verb::from_name(&self.verb)
     }
 }

@@ -60,6 +60,18 @@ pub fn network_part(finding: &v1::Finding) -> NetworkPart {
     }
 }
 
+/// Nodes up to commit 8dd45b76 send no trailer.
+pub fn reached_no_manager(error: &tonic::Status) -> bool {
+    error.metadata().contains_key(crate::UNREACHABLE_TRAILER)
+        || error.message().contains("no manager could be reached")
+}
+
+/// Nodes up to commit 8dd45b76 send no trailer.
+pub fn has_foreign_address(error: &tonic::Status) -> bool {
+    error.metadata().contains_key(crate::FOREIGN_ADDRESS_TRAILER)
+        || error.message().contains("--data-path-addr")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

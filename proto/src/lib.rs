@@ -16,6 +16,10 @@ pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "
 pub const NO_MANAGER_TRAILER: &str = "swarm-no-manager";
 /// Marks the rejection of a request about a whole node or a stack, because it is outside the caller's scope.
 pub const SCOPED_TRAILER: &str = "swarm-scoped";
+/// Marks the error of a join that reached no manager.
+pub const UNREACHABLE_TRAILER: &str = "swarm-managers-unreachable";
+/// Marks the error of an init or join whose data path address is not on the host.
+pub const FOREIGN_ADDRESS_TRAILER: &str = "swarm-foreign-address";
 
 /// Marks the response or error of a log search. An older manager ignores the search's filters and does not set it.
 pub const LOG_SEARCH_HEADER: &str = "swarm-log-search";

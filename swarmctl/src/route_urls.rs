@@ -15,12 +15,12 @@ pub use proxy_nodes::ProxyNodes;
 /// How long to wait for a certificate from a secret or the cluster's CA. ACME orders are not awaited.
 const CERTIFICATE_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-const PENDING_DESCRIPTION: &str = "certificate pending";
 
 /// Why clients would reject a host's certificate.
 #[derive(Debug, PartialEq, Eq)]
 struct CertificateDefect {
     state: &'static str,
+    is_pending: bool,
     /// The certificate comes from a secret, so the managers cannot fix the defect.
     is_from_secret: bool,
 }
@@ -65,7 +65,10 @@ impl RouteUrls {
                 &certificate.failure
             };
             eprintln!("warning: https://{host} does not work ({state}): {cause}");
-            defects.insert(host, CertificateDefect { state, is_from_secret });
+            defects.insert(
+                host,
+                CertificateDefect { state, is_pending: is_pending(&certificate), is_from_secret },
+            );
         }
         Ok(Self { defects, proxy })
     }
@@ -81,8 +84,7 @@ impl RouteUrls {
 
     /// Fails if a certificate from a secret is unusable. The managers retry automatic certificates themselves.
     pub fn require_supplied_certificates(&self, stack: &str) -> Result<()> {
-        let is_final =
-            |defect: &CertificateDefect| defect.is_from_secret && defect.state != PENDING_DESCRIPTION;
+        let is_final = |defect: &CertificateDefect| defect.is_from_secret && !defect.is_pending;
         let Some((host, defect)) = self.defects.iter().find(|(_, defect)| is_final(defect)) else {
             return Ok(());
         };
@@ -120,11 +122,16 @@ async fn fetch_certificates(
 
 fn find_defect(certificate: &v1::RouteCertificate, now_micros: u64) -> Option<&'static str> {
     match certificate.valid_until {
-        0 if certificate.failure.is_empty() => Some(PENDING_DESCRIPTION),
+        _ if is_pending(certificate) => Some("certificate pending"),
         0 => Some("no usable certificate"),
         until if until <= now_micros => Some("certificate expired"),
         _ => (certificate.valid_from > now_micros).then_some("certificate not valid yet"),
     }
+}
+
+/// Whether the host's first certificate has neither arrived nor failed.
+fn is_pending(certificate: &v1::RouteCertificate) -> bool {
+    certificate.valid_until == 0 && certificate.failure.is_empty()
 }
 
 #[cfg(test)]
@@ -136,7 +143,7 @@ mod tests {
         for (valid_from, valid_until, failure, expected) in [
             (1, 11, "", None),
             (1, 11, "the renewal failed", None),
-            (0, 0, "", Some(PENDING_DESCRIPTION)),
+            (0, 0, "", Some("certificate pending")),
             (0, 0, "no private key", Some("no usable certificate")),
             (1, 10, "", Some("certificate expired")),
             (11, 12, "", Some("certificate not valid yet")),

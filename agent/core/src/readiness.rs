@@ -8,6 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use swarm_model::legacy_text::exit_reason;
+use swarm_model::legacy_text::probe::ProbeFailure;
 use swarm_model::{Command, ContainerSpec, HealthState, Timestamp};
 
 /// The number of health check results stored per task, as in Docker.
@@ -169,17 +171,15 @@ impl Readiness {
 
     /// Returns a one-line status message.
     pub(crate) fn message(&self) -> String {
-        let failure = || self.results.last().filter(|last| !last.passed).map(|last| last.failure_summary());
+        let failed = self.results.last().filter(|last| !last.passed);
+        let describe = |failure| failed.map(|last| last.describe(failure)).unwrap_or_default();
         match (self.fatal_error.as_ref().or(self.unhealthy.as_ref()), &self.check) {
             (Some(reason), _) => reason.clone(),
             (None, _) if self.awaits_hook => "running the post-start hook".to_owned(),
             (None, Some(check)) if self.failures > 0 => {
-                let reason = failure().unwrap_or_default();
-                format!("health check failed (attempt {} of {}): {reason}", self.failures, check.retries)
+                describe(ProbeFailure::Attempt { number: self.failures, retries: check.retries })
             }
-            (None, Some(_)) => {
-                failure().map(|reason| format!("not healthy yet: {reason}")).unwrap_or_default()
-            }
+            (None, Some(_)) => describe(ProbeFailure::Starting),
             (None, None) => String::new(),
         }
     }
@@ -189,7 +189,7 @@ impl Readiness {
         if result.passed {
             (self.awaits_hook, self.fatal_error) = (false, None);
         } else {
-            self.fatal_error = Some(format!("post-start hook failed: {}", result.failure_summary()));
+            self.fatal_error = Some(result.describe(ProbeFailure::PostStart));
         }
     }
 
@@ -218,16 +218,16 @@ impl Readiness {
         } else if self.ready_since.is_some() {
             self.failures = self.failures.saturating_add(1);
             if self.failures >= check.retries && self.keep_unhealthy {
-                self.unhealthy = Some(format!("health check failed: {}", result.failure_summary()));
+                self.unhealthy = Some(result.describe(ProbeFailure::KeptUnhealthy));
             } else if self.failures >= check.retries {
-                self.fatal_error = Some(format!("unhealthy: {}", result.failure_summary()));
+                self.fatal_error = Some(result.describe(ProbeFailure::Unhealthy));
             }
         } else {
             self.start_elapsed += result.took;
             let time = check.start_timeout();
             if self.start_elapsed >= time {
                 let verdict = if self.keep_unhealthy { &mut self.unhealthy } else { &mut self.fatal_error };
-                *verdict = Some(format!("not healthy within {time:?}: {}", result.failure_summary()));
+                *verdict = Some(result.describe(ProbeFailure::StartTimedOut(time)));
             }
         }
         if self.results.len() == MAX_CHECK_RESULTS {
@@ -266,16 +266,15 @@ impl Check {
 
 impl CheckResult {
     /// Summarizes a failure in one line, from the exit code and the last line of output.
-    pub(crate) fn failure_summary(&self) -> String {
+    pub(crate) fn describe(&self, failure: ProbeFailure) -> String {
         let lines = self.output.lines().map(str::trim);
         let last = lines.rev().find(|line| !line.is_empty()).unwrap_or_default();
         let last = &last[..last.floor_char_boundary(MAX_SUMMARY_BYTES)];
-        match self.exit_code {
-            Some(code) if last.is_empty() => format!("exit code {code}"),
-            Some(code) => format!("exit code {code}: {last}"),
+        failure.encode(&match self.exit_code {
+            Some(code) => exit_reason(code, last),
             None if last.is_empty() => "unknown cause".to_owned(),
             None => last.to_owned(),
-        }
+        })
     }
 }
 

@@ -149,9 +149,9 @@ impl<'a, P: Fn() -> io::Result<()>> Copier<'a, P> {
         depth: u32,
     ) -> io::Result<()> {
         (self.check_cancelled)()?;
-        let at = |error: io::Error| match error.to_string().starts_with('/') {
+        let at = |error: io::Error| match error.get_ref().is_some_and(|it| it.is::<PathError>()) {
             true => error,
-            false => io::Error::new(error.kind(), format!("/{relative}: {error}")),
+            false => io::Error::new(error.kind(), PathError(relative.to_owned(), error)),
         };
         let found = statat(from, name, AtFlags::SYMLINK_NOFOLLOW).map_err(|error| at(error.into()))?;
         let is_directory = file_type(&found) == FileType::Directory;
@@ -305,6 +305,11 @@ fn copy_attributes(source: impl AsFd, copied: impl AsFd) -> io::Result<()> {
     }
     Ok(())
 }
+
+/// An error that already names its file, so the parent directories do not add their paths.
+#[derive(Debug, thiserror::Error)]
+#[error("/{0}: {1}")]
+struct PathError(String, io::Error);
 
 #[cfg(test)]
 mod tests {

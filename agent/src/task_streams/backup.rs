@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use swarm_backup::{Backup, BackupOperation, Credentials, Destination, Job, PutResult, Retention, Worker};
+use swarm_model::legacy_text::probe::ProbeFailure;
 use swarm_model::{BackupCommand, BackupLocation, TaskId, TrashCause};
 use swarm_proto::task_stream::{CHUNK_BYTES, ChunkWriter, QUEUE_CAPACITY};
 use swarm_proto::v1 as wire;
@@ -197,11 +198,11 @@ async fn run_pre_backup_command(
     task: TaskId,
     before: wire::BackupCommand,
 ) -> io::Result<()> {
-    let failed = |reason: String| {
-        Err(io::Error::other(format!("the pre-backup command {reason}; no backup was created")))
-    };
+    let failed = |reason: String| Err(io::Error::other(format!("{reason}; no backup was created")));
     let Some(container) = node.executor.container(task) else {
-        return failed("cannot run: the task is still starting or has exited".to_owned());
+        return failed(
+            "the pre-backup command cannot run: the task is still starting or has exited".to_owned(),
+        );
     };
     let summary = node.queries.task_summary(task).await;
     let _awake = summary.and_then(|it| node.managers.keep_awake(&it.assignment));
@@ -212,10 +213,10 @@ async fn run_pre_backup_command(
     match tokio::time::timeout(COMMAND_TIMEOUT, run).await {
         Ok(result) if result.passed => Ok(()),
         Ok(result) => {
-            let code = result.exit_code.map_or_else(String::new, |code| format!(" with exit code {code}"));
-            failed(format!("failed{code}: {}", swarm_model::terminal_text::strip(&result.output).trim_end()))
+            let failure = ProbeFailure::PreBackup { exit_code: result.exit_code };
+            failed(failure.encode(swarm_model::terminal_text::strip(&result.output).trim_end()))
         }
-        Err(_) => failed(format!("timed out after {} s", COMMAND_TIMEOUT.as_secs())),
+        Err(_) => failed(format!("the pre-backup command timed out after {} s", COMMAND_TIMEOUT.as_secs())),
     }
 }
 

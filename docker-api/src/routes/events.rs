@@ -9,6 +9,7 @@ mod tests;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
+use swarm_model::Verb;
 use swarm_proto::v1;
 use swarm_proto::v1::subscribe_events_request::Begin;
 use tonic::Streaming;
@@ -117,7 +118,7 @@ impl Subscription {
         self.last = event.at;
         // The watch may not have shown yet that a new service is a container.
         if event.kind() == v1::ObjectKind::Service
-            && event.verb == "create"
+            && event.verb() == Verb::Create
             && let Ok(Some(service)) = none_if_not_found(self.cluster.service(&event.id).await)
             && is_standalone(&service)
         {

@@ -3,7 +3,7 @@
 mod choose_task;
 
 use swarm_manager_core::api::{ApiError, GetNode, GetTask, ListTasks, RecordTaskAccess, TaskView};
-use swarm_model::{ManagerMessage, OperatorRole, Principal, TaskStreamCall};
+use swarm_model::{ManagerMessage, OperatorRole, Principal, TaskStreamCall, Verb};
 
 use super::{OperationError, Operations};
 use crate::engine::AGENT_POLL_INTERVAL;
@@ -23,7 +23,7 @@ pub struct TaskAccessRequest {
     /// Whether a task that is named by its ID may have ended. Its node may still have its files.
     pub allows_ended: bool,
     /// The verb and command for the audit trail, e.g. `exec`. `None` for read-only access.
-    pub audit_entry: Option<(&'static str, String)>,
+    pub audit_entry: Option<(Verb, String)>,
     /// The ID that pairs the agent's stream with the operator's waiting call.
     pub stream_id: String,
     /// The `host:port` of the manager that the operator is connected to, where the agent opens its stream.
@@ -53,7 +53,9 @@ impl Operations {
         if let Some((verb, command)) = audit_entry {
             // Read-only operators can make this call directly, bypassing the role check of `exec`, so check again.
             if by.actor_lacking_role(OperatorRole::Deployer).is_some() {
-                return Err(ApiError::Denied(format!("{verb} requires the deployer or admin role")).into());
+                return Err(
+                    ApiError::Denied(format!("{} requires the deployer or admin role", verb.name())).into()
+                );
             }
             self.command(by, RecordTaskAccess { task: task.id, verb, command }).await?;
         }

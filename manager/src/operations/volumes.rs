@@ -10,7 +10,7 @@ use swarm_manager_core::api::{
 };
 use swarm_model::{
     Availability, BackupCommand, Constraint, HostSource, ManagerMessage, NodeId, NodeState, OperatorRole,
-    Principal, Stack, TaskId, TaskState, TaskStreamCall, VolumeHold, VolumeScope,
+    Principal, Stack, TaskId, TaskState, TaskStreamCall, Verb, VolumeHold, VolumeScope,
 };
 use tokio::time::{Instant, sleep};
 
@@ -224,7 +224,7 @@ impl Operations {
         };
         self.command(
             by,
-            RecordTaskAccess { task: task.id, verb: "exec", command: pre_backup.command.to_string() },
+            RecordTaskAccess { task: task.id, verb: Verb::Exec, command: pre_backup.command.to_string() },
         )
         .await?;
         Ok(Some(task.id))

@@ -6,7 +6,7 @@ use swarm_manager_core::api::{EventQuery, EventView, QueryStart};
 use swarm_model::legacy_text::audit;
 use swarm_model::{
     ChangeDetail, ChangeRecord, DowntimeCause, Event, EventId, EventPayload, MAX_CHANGE_BYTES, NodeRecord,
-    ObjectKind, ShutdownNotice, TaskRecord, TaskStep, Timestamp, shorten,
+    ObjectKind, ShutdownNotice, TaskRecord, TaskStep, Timestamp, Verb, shorten,
 };
 use swarm_proto::convert::WireField;
 use swarm_proto::v1::events_server::Events;
@@ -105,23 +105,25 @@ fn typed_details(detail: &ChangeDetail) -> v1::EventDetails {
 
 fn node_event(event: v1::Event, node: &NodeRecord) -> v1::Event {
     let (verb, difference) = match node.downtime {
-        None => ("return", "is back online"),
+        None => (Verb::Return, "is back online"),
         Some(DowntimeCause::ShutdownNotice(ShutdownNotice::Restart)) => {
-            ("restart", "swarmd is restarting; tasks keep running")
+            (Verb::Restart, "swarmd is restarting; tasks keep running")
         }
         Some(DowntimeCause::ShutdownNotice(ShutdownNotice::Shutdown)) => {
-            ("shutdown", "host is shutting down; tasks are being rescheduled")
+            (Verb::Shutdown, "host is shutting down; tasks are being rescheduled")
         }
         Some(DowntimeCause::ShutdownNotice(ShutdownNotice::Leave)) => {
-            ("leave", "is leaving the cluster; tasks are being rescheduled")
+            (Verb::Leave, "is leaving the cluster; tasks are being rescheduled")
         }
-        Some(DowntimeCause::Left) => ("leave", "has left the cluster"),
-        Some(DowntimeCause::HostUnresponsive) => ("down", "host is unreachable"),
-        Some(DowntimeCause::AgentUnresponsive) => ("down", "host is reachable, but swarmd is not responding"),
+        Some(DowntimeCause::Left) => (Verb::Leave, "has left the cluster"),
+        Some(DowntimeCause::HostUnresponsive) => (Verb::Down, "host is unreachable"),
+        Some(DowntimeCause::AgentUnresponsive) => {
+            (Verb::Down, "host is reachable, but swarmd is not responding")
+        }
     };
     let id = node.node.to_string();
     v1::Event {
-        verb: verb.to_owned(),
+        verb: verb.name().to_owned(),
         name: node.hostname.to_string(),
         difference: difference.to_owned(),
         node_id: id.clone(),
@@ -145,8 +147,8 @@ fn task_event(event: v1::Event, task: &TaskRecord, hostname: &str) -> v1::Event 
         ..event
     };
     match &task.step {
-        TaskStep::Created => v1::Event { verb: "create".to_owned(), difference: on, ..event },
-        TaskStep::Placed => v1::Event { verb: "place".to_owned(), difference: on, ..event },
+        TaskStep::Created => v1::Event { verb: Verb::Create.name().to_owned(), difference: on, ..event },
+        TaskStep::Placed => v1::Event { verb: Verb::Place.name().to_owned(), difference: on, ..event },
         TaskStep::Finished { state, exit_code, ran_seconds, reason, cause } => {
             let reason = cause.as_ref().map_or_else(|| reason.to_string(), ToString::to_string);
             let mut parts = vec![state.to_string().to_lowercase()];
@@ -159,7 +161,13 @@ fn task_event(event: v1::Event, task: &TaskRecord, hostname: &str) -> v1::Event 
                 difference = format!("{difference}: exit code {code}");
             }
             let state = i32::from(*state as i16);
-            v1::Event { verb: "finish".to_owned(), difference, state, exit_code: *exit_code, ..event }
+            v1::Event {
+                verb: Verb::Finish.name().to_owned(),
+                difference,
+                state,
+                exit_code: *exit_code,
+                ..event
+            }
         }
     }
 }

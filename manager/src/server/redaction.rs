@@ -12,15 +12,6 @@ use swarm_proto::v1;
 use tonic::Status;
 use tonic::body::Body;
 
-/// In the agents' status texts, a probe's output follows the first ": " from one of these phrases on.
-const PROBE_PHRASES: [&str; 6] = [
-    "not healthy yet: ",
-    "not healthy within ",
-    "health check failed",
-    "unhealthy: ",
-    "hook failed: ",
-    "pre-backup command failed",
-];
 /// A gRPC message starts with a compression flag and its length.
 const HEADER_BYTES: usize = 5;
 
@@ -98,14 +89,9 @@ trait Redact {
     fn redact(&mut self);
 }
 
-/// Cuts a status text off where a probe's output starts. The probe's exit code is kept.
 impl Redact for String {
     fn redact(&mut self) {
-        let Some(start) = PROBE_PHRASES.iter().filter_map(|phrase| self.find(phrase)).min() else { return };
-        let Some((phrase, result)) = self[start..].split_once(": ") else { return };
-        let code = result.strip_prefix("exit code ").map(|it| it.bytes().take_while(u8::is_ascii_digit));
-        let end = start + phrase.len() + code.map_or(0, |digits| ": exit code ".len() + digits.count());
-        self.truncate(end);
+        swarm_model::legacy_text::probe::redact(self);
     }
 }
 
@@ -216,32 +202,16 @@ mod tests {
         }
     }
 
-    /// If this fails, add the new wording to `PROBE_PHRASES`, and keep the old one for older agents.
+    /// If this fails, build the new status text with `ProbeFailure::encode`.
     #[test]
-    fn every_status_text_of_the_agent_with_output_is_redacted() {
-        let assert_redacted = |template: &str| {
-            let mut text = format!("{template}hunter2");
-            text.redact();
-            assert!(!text.contains("hunter2"), "{template}");
-        };
+    fn the_agent_reads_the_output_of_probes_only_to_encode_it() {
         for (source, expected) in [
-            (include_str!("../../../agent/core/src/readiness.rs"), 6),
-            (include_str!("../../../agent/core/src/agent/health.rs"), 1),
+            (include_str!("../../../agent/core/src/readiness.rs"), 1),
+            (include_str!("../../../agent/core/src/agent/health.rs"), 0),
+            (include_str!("../../../agent/src/task_streams/backup.rs"), 1),
         ] {
-            let quotes_output =
-                |line: &&str| line.contains("{reason}") || line.contains(".failure_summary()");
-            let lines = source.lines().filter(quotes_output);
-            let templates: Vec<&str> =
-                lines.filter_map(|line| line.split_once("format!(\"")?.1.split('"').next()).collect();
-            assert_eq!(templates.len(), expected, "{templates:?}");
-            templates.into_iter().for_each(assert_redacted);
+            assert_eq!([".output", "failure.encode("].map(|it| source.matches(it).count()), [expected; 2]);
         }
-        let backup = include_str!("../../../agent/src/task_streams/backup.rs");
-        let (prefix, reason) = ("the pre-backup command ", "failed{code}: {}");
-        assert!(
-            backup.contains(&format!("\"{prefix}{{reason}}")) && backup.contains(&format!("\"{reason}\""))
-        );
-        assert_redacted(&format!("{prefix}{reason}"));
     }
 
     #[test]

@@ -4,7 +4,8 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt};
-use swarm_model::Id;
+use swarm_model::legacy_text::audit::COPY_IN_PREFIX;
+use swarm_model::{Id, Verb};
 use swarm_pki::Caller;
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
@@ -338,20 +339,22 @@ fn request_for_leader(what: &What) -> What {
 }
 
 /// Returns the verb and command for the audit trail, or `None` if the request is read-only or is audited elsewhere.
-fn audit_entry(what: What) -> Option<(&'static str, String)> {
+fn audit_entry(what: What) -> Option<(Verb, String)> {
     match what {
         // Record only the program: its arguments may contain a password, and all operators can read the audit trail.
-        What::Exec(exec) => Some(("exec", exec.args.first().cloned().unwrap_or_default())),
-        What::Attach(_) => Some(("attach", String::new())),
-        What::Kill(_) => Some(("kill", String::new())),
-        What::Restart(_) => Some(("restart", String::new())),
-        What::Pause(pause) => Some((if pause.is_paused { "pause" } else { "unpause" }, String::new())),
-        What::SetStopTimeout(params) => Some(("stop-timeout", format!("{}s", params.seconds))),
-        What::Signal(params) => Some(("signal", params.signal)),
-        What::Connect(v1::ConnectToPort { port: 0 }) => Some(("port-forward", String::new())),
-        What::Connect(connect) => Some(("port-forward", connect.port.to_string())),
-        What::CopyOut(copy) => Some(("copy", format!("from {}", copy.path))),
-        What::CopyIn(copy) => Some(("copy", format!("to {}", copy.path))),
+        What::Exec(exec) => Some((Verb::Exec, exec.args.first().cloned().unwrap_or_default())),
+        What::Attach(_) => Some((Verb::Attach, String::new())),
+        What::Kill(_) => Some((Verb::Kill, String::new())),
+        What::Restart(_) => Some((Verb::Restart, String::new())),
+        What::Pause(pause) => {
+            Some((if pause.is_paused { Verb::Pause } else { Verb::Unpause }, String::new()))
+        }
+        What::SetStopTimeout(params) => Some((Verb::StopTimeout, format!("{}s", params.seconds))),
+        What::Signal(params) => Some((Verb::Signal, params.signal)),
+        What::Connect(v1::ConnectToPort { port: 0 }) => Some((Verb::PortForward, String::new())),
+        What::Connect(connect) => Some((Verb::PortForward, connect.port.to_string())),
+        What::CopyOut(copy) => Some((Verb::Copy, format!("from {}", copy.path))),
+        What::CopyIn(copy) => Some((Verb::Copy, format!("{COPY_IN_PREFIX}{}", copy.path))),
         What::Stats(_)
         | What::Top(_)
         | What::ExamineNetworks(_)

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Actor, ChangeDetail, DowntimeCause, FailureCause, FileKind, MAX_CHANGE_BYTES, NodeId, Scope, ServiceId,
-    TaskId, TaskState, Timestamp, shorten,
+    TaskId, TaskState, Timestamp, Verb, shorten,
 };
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,7 +41,7 @@ pub struct ChangeRecord {
     /// The operator who made the change, or `None` for the cluster itself.
     pub by: Option<Actor>,
     pub kind: ObjectKind,
-    /// The kind of change, e.g. `create`, `update` or `remove`.
+    /// The name of a [`Verb`].
     pub verb: String,
     pub id: String,
     pub name: String,
@@ -52,6 +52,10 @@ pub struct ChangeRecord {
 }
 
 impl ChangeRecord {
+    pub fn verb(&self) -> Verb {
+        Verb::from_name(&self.verb)
+    }
+
     /// Returns a summary for display, e.g. `image nginx:1 -> nginx:2, replicas 3 -> 5`.
     pub fn description(&self) -> String {
         let mut text = self.detail.as_ref().map_or_else(|| self.difference.clone(), ToString::to_string);

@@ -6,6 +6,7 @@
 //! To show different wording, decode the fact and format it in the view.
 
 pub mod audit;
+pub mod probe;
 
 const EXIT_CODE_PREFIX: &str = "exit code ";
 const ACCESS_DENIED_MARKER: &str = " does not give access";

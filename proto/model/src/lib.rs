@@ -75,6 +75,7 @@ mod traffic;
 mod trash;
 mod unmount;
 mod validate;
+mod verb;
 mod volume;
 mod volume_hold;
 mod volume_host_path;
@@ -176,6 +177,7 @@ pub use traffic::{RequestStats, RouteTraffic};
 pub use trash::{DataRules, ProtectedPath, TrashAccess, TrashCause, TrashMetadata, TrashTerms, UndoOptions};
 pub use unmount::{RemovedBinds, Unmount};
 pub use validate::{RouteError, check_docker_as_sent};
+pub use verb::Verb;
 pub use volume::{
     CopyProgress, Failover, MoveKey, MoveOrder, MoveStage, MoveState, NodeVolumes, Refresh, SendStage,
     SnapshotVersion, Volume, VolumeMove, VolumeScope, VolumeSize, WarmCopy,

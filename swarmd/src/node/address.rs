@@ -85,9 +85,7 @@ impl LocalAddresses {
             || self.0.iter().map(|(name, local)| format!("{local} ({name})")).collect::<Vec<_>>().join(", ");
         ensure!(
             self.0.iter().any(|(_, local)| *local == address),
-            "this machine does not have the address {address}; it has {}. If {address} is a NAT \
-             address that forwards to this machine, specify a local address with --data-path-addr",
-            known()
+            ForeignAddress { address, known: known() }
         );
         Ok(address)
     }
@@ -129,6 +127,16 @@ fn default_route_address() -> anyhow::Result<Ipv4Addr> {
             "cannot detect this machine's address: no default route; specify the address with --advertise-addr"
         ),
     }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "this machine does not have the address {address}; it has {known}. If {address} is a NAT \
+     address that forwards to this machine, specify a local address with --data-path-addr"
+)]
+pub struct ForeignAddress {
+    address: Ipv4Addr,
+    known: String,
 }
 
 #[cfg(test)]

@@ -9,12 +9,13 @@ use swarm_agent::host_checks::{Finding, Host, ReportKind};
 use swarm_manager::keys::{KeyError, ParseUnlockKeyError, UnlockKey};
 use swarm_model::{Availability, DataPort, MANAGER_PORT, NodeRole};
 use swarm_pki::Credentials;
-use swarm_proto::v1;
 use swarm_proto::v1::local_server::{Local, LocalServer};
+use swarm_proto::{FOREIGN_ADDRESS_TRAILER, UNREACHABLE_TRAILER, v1};
 use tokio::sync::oneshot;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::info;
 
+use super::address::ForeignAddress;
 use super::address_change::with_host_addresses;
 use super::data_dir::{DataDir, MembershipRecord, RaftMembership, wildcard_address};
 use super::membership::{ClusterSource, Membership, clean_up_offline, join_request};
@@ -398,8 +399,18 @@ fn parse_data_port(number: u32) -> anyhow::Result<DataPort> {
 /// Converts an error to a gRPC status with the whole error chain, because the operator sees nothing else.
 fn to_status(error: &anyhow::Error) -> Status {
     let text = format!("{error:#}");
+    let marked = |mut status: Status, trailer: &'static str| {
+        status.metadata_mut().insert(trailer, 1_u32.into());
+        status
+    };
     match error.downcast_ref::<swarm_pki::JoinError>() {
+        Some(swarm_pki::JoinError::Unreachable(_)) => {
+            marked(Status::permission_denied(text), UNREACHABLE_TRAILER)
+        }
         Some(_) => Status::permission_denied(text),
+        None if error.is::<ForeignAddress>() => {
+            marked(Status::failed_precondition(text), FOREIGN_ADDRESS_TRAILER)
+        }
         None => Status::failed_precondition(text),
     }
 }

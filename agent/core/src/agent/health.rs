@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use swarm_model::legacy_text::probe::ProbeFailure;
 use swarm_model::{Hook, TaskId, Timestamp};
 
 use super::AgentCore;
@@ -277,10 +278,10 @@ impl AgentCore {
 
     fn on_pre_stop_finished(&mut self, now: Timestamp, task: TaskId, result: &CheckResult) {
         if !result.passed {
-            let reason = result.failure_summary();
+            let reason = result.describe(ProbeFailure::PreStop);
             tracing::warn!(task.id = %task, reason, "pre-stop hook failed; stopping the container anyway");
             if let Some(entry) = self.tasks.get_mut(&task) {
-                entry.stop_error = format!("pre-stop hook failed: {reason}");
+                entry.stop_error = reason;
             }
         }
         self.send_stop_signal(now, task);

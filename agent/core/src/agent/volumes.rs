@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use swarm_model::legacy_text::probe::ProbeFailure;
 use swarm_model::{
     AgentMessage, CopyProgress, MoveKey, MoveOrder, MoveState, NodeId, Refresh, SendStage, TaskId, Timestamp,
     TrashMetadata, VolumeOrders,
@@ -295,7 +296,7 @@ impl AgentCore {
 
     pub(super) fn on_pre_move_finished(&mut self, task: TaskId, result: &CheckResult) {
         if !result.passed {
-            let reason = result.failure_summary();
+            let reason = result.describe(ProbeFailure::PreStop);
             tracing::warn!(task.id = %task, reason, "pre-stop hook failed; moving the volume anyway");
         }
         for it in self.volumes.moves.values_mut() {

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use swarm_model::Verb;
+use swarm_model::legacy_text::audit;
 use swarm_proto::v1;
 use swarm_proto::v1::ObjectKind;
 
@@ -24,9 +26,6 @@ const EVENT_KINDS: [(ObjectKind, Type); 8] = [
 ];
 /// The options whose old and new values Docker reports.
 const REPORTED_OPTIONS: [&str; 4] = ["replicas", "image", "role", "availability"];
-/// The prefixes of the options whose change starts no rolling update.
-const OPTIONS_WITHOUT_ROLLOUT: [&str; 8] =
-    ["replicas", "label.", "stopped", "sleep-after", "update-", "rollback-", "autoscale", "other settings"];
 
 pub fn object_kinds() -> Vec<i32> {
     EVENT_KINDS.map(|(kind, _)| kind.into()).into()
@@ -94,7 +93,7 @@ impl Translator {
                     return Vec::new();
                 };
                 let mut events = access_events(&subject(container), event);
-                if event.verb == "restart" {
+                if event.verb() == Verb::Restart {
                     // The changes of the container's status give the later steps of the restart.
                     events =
                         vec![kill_event(&events[0], &container.container_spec().stop_signal, event.time)];
@@ -103,7 +102,7 @@ impl Translator {
                 events
             }
             ObjectKind::Service if self.standalone.contains(&event.id) => {
-                if event.verb == "remove" {
+                if event.verb() == Verb::Remove {
                     self.standalone.remove(&event.id);
                 }
                 Vec::new()
@@ -135,13 +134,13 @@ impl Translator {
         let Some((_, kind)) = EVENT_KINDS.into_iter().find(|(kind, _)| *kind == event.kind()) else {
             return Vec::new();
         };
-        let actions: &[&str] = match (kind, event.verb.as_str()) {
-            (Type::IMAGE, "remove") => &["untag"],
-            (Type::IMAGE, "create" | "update") => &["tag"],
-            (Type::VOLUME, "remove") => &["destroy"],
-            (Type::NETWORK, "remove") => &["destroy", "remove"],
-            (_, "create" | "join") => &["create"],
-            (_, "remove") => &["remove"],
+        let actions: &[&str] = match (kind, event.verb()) {
+            (Type::IMAGE, Verb::Remove) => &["untag"],
+            (Type::IMAGE, Verb::Create | Verb::Update) => &["tag"],
+            (Type::VOLUME, Verb::Remove) => &["destroy"],
+            (Type::NETWORK, Verb::Remove) => &["destroy", "remove"],
+            (_, Verb::Create | Verb::Join) => &["create"],
+            (_, Verb::Remove) => &["remove"],
             (Type::IMAGE | Type::VOLUME, _) => &[],
             _ => &["update"],
         };
@@ -153,11 +152,13 @@ impl Translator {
                 object = object.with(&format!("{name}.old"), old).with(&format!("{name}.new"), new);
             }
         }
-        object = match (kind, event.verb.as_str()) {
+        object = match (kind, event.verb()) {
             (Type::VOLUME, _) => object.with("driver", "local"),
             (Type::NETWORK, _) => object.with("type", "overlay"),
-            (Type::NODE, "return") => object.with("state.old", "down").with("state.new", "ready"),
-            (Type::NODE, "down" | "shutdown") => object.with("state.old", "ready").with("state.new", "down"),
+            (Type::NODE, Verb::Return) => object.with("state.old", "down").with("state.new", "ready"),
+            (Type::NODE, Verb::Down | Verb::Shutdown) => {
+                object.with("state.old", "ready").with("state.new", "down")
+            }
             (Type::SERVICE, _) => self.with_update_state(object, event),
             _ => object,
         };
@@ -165,7 +166,7 @@ impl Translator {
     }
 
     fn with_update_state(&mut self, service: Event, event: &v1::Event) -> Event {
-        if event.verb == "remove" {
+        if event.verb() == Verb::Remove {
             self.update_states.remove(&event.id);
         }
         let Some(new) = update_state(event) else { return service };
@@ -180,10 +181,11 @@ impl Translator {
 fn update_state(event: &v1::Event) -> Option<&'static str> {
     use v1::update_status::State;
     let details = event.details.as_ref()?;
-    let starts_rollout = |name: &String| !OPTIONS_WITHOUT_ROLLOUT.iter().any(|it| name.starts_with(it));
     Some(match details.update_state() {
-        State::Unspecified if event.verb == "rollback" => "rollback_started",
-        State::Unspecified if details.options_after.keys().any(starts_rollout) => "updating",
+        State::Unspecified if event.verb() == Verb::Rollback => "rollback_started",
+        State::Unspecified if details.options_after.keys().any(|name| audit::starts_rollout(name)) => {
+            "updating"
+        }
         State::Unspecified => return None,
         State::Updating => "updating",
         State::Paused => "paused",
@@ -200,20 +202,20 @@ fn option_change<'a>(event: &'a v1::Event, name: &str) -> Option<(&'a String, &'
 }
 
 fn is_lifecycle_step(event: &v1::Event) -> bool {
-    matches!(event.verb.as_str(), "create" | "place" | "finish")
+    matches!(event.verb(), Verb::Create | Verb::Place | Verb::Finish)
 }
 
 /// Translates an operator's access to a container. The audit log has a command's program, but not its arguments.
 fn access_events(container: &Event, event: &v1::Event) -> Vec<Event> {
     let command = event.details.as_ref().map_or("", |details| &details.command);
     let at = |action: &str| container.at(action, event.time);
-    match event.verb.as_str() {
-        "exec" => vec![at(&format!("exec_create: {command}")), at(&format!("exec_start: {command}"))],
-        "kill" => vec![kill_event(container, "KILL", event.time)],
-        "signal" => vec![kill_event(container, command, event.time)],
-        "copy" if command.starts_with("to ") => vec![at("extract-to-dir")],
-        "copy" => vec![at("archive-path")],
-        verb @ ("attach" | "restart" | "pause" | "unpause") => vec![at(verb)],
+    match event.verb() {
+        Verb::Exec => vec![at(&format!("exec_create: {command}")), at(&format!("exec_start: {command}"))],
+        Verb::Kill => vec![kill_event(container, "KILL", event.time)],
+        Verb::Signal => vec![kill_event(container, command, event.time)],
+        Verb::Copy if command.starts_with(audit::COPY_IN_PREFIX) => vec![at("extract-to-dir")],
+        Verb::Copy => vec![at("archive-path")],
+        verb @ (Verb::Attach | Verb::Restart | Verb::Pause | Verb::Unpause) => vec![at(verb.name())],
         _ => Vec::new(),
     }
 }
@@ -243,9 +245,9 @@ impl PastContainers {
         // Only `docker run` creates a stopped service, so its first change of that option is a start.
         let (mut unchanged, mut created_stopped) = (BTreeSet::new(), BTreeSet::new());
         for event in stored.iter().filter(|event| event.kind() == ObjectKind::Service) {
-            match (event.verb.as_str(), option_change(event, "stopped")) {
-                ("create", _) => _ = unchanged.insert(&event.id),
-                ("remove", _) if created_stopped.contains(&event.id) => {
+            match (event.verb(), option_change(event, audit::STOPPED_FIELD)) {
+                (Verb::Create, _) => _ = unchanged.insert(&event.id),
+                (Verb::Remove, _) if created_stopped.contains(&event.id) => {
                     _ = past.removed.insert(event.id.clone())
                 }
                 (_, Some((_, stopped))) if unchanged.remove(&event.id) && stopped.is_empty() => {
@@ -258,8 +260,8 @@ impl PastContainers {
     }
 
     fn events_of(&mut self, translator: &Translator, event: &v1::Event) -> Vec<Event> {
-        match (event.kind(), event.verb.as_str()) {
-            (ObjectKind::Service, "remove") if self.created.contains(&event.id) => {
+        match (event.kind(), event.verb()) {
+            (ObjectKind::Service, Verb::Remove) if self.created.contains(&event.id) => {
                 Vec::from_iter(self.services.get(&event.id).map(|it| it.at("destroy", event.time)))
             }
             (ObjectKind::Service, _) => {
@@ -273,8 +275,8 @@ impl PastContainers {
             (ObjectKind::Task, _) if is_lifecycle_step(event) && self.current_tasks.contains(&event.id) => {
                 Vec::new()
             }
-            (ObjectKind::Task, "create" | "place") => self.place(translator, event),
-            (ObjectKind::Task, "finish") => {
+            (ObjectKind::Task, Verb::Create | Verb::Place) => self.place(translator, event),
+            (ObjectKind::Task, Verb::Finish) => {
                 self.tasks.get(&event.id).map(|container| run_events(container, event)).unwrap_or_default()
             }
             (ObjectKind::Task, _) => {

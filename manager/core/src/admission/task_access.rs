@@ -1,6 +1,6 @@
 //! Records access sessions (exec, attach, cp) in the audit trail before they start. No other state changes.
 
-use swarm_model::TaskId;
+use swarm_model::{TaskId, Verb};
 
 use super::{Admission, AdmissionDecision, Command, CommandSubject};
 use crate::store::Action;
@@ -13,7 +13,7 @@ const MAX_COMMAND_CHARS: usize = 512;
 pub struct RecordTaskAccess {
     pub task: TaskId,
     /// The kind of access, e.g. `exec`.
-    pub verb: &'static str,
+    pub verb: Verb,
     pub command: String,
 }
 
@@ -25,12 +25,12 @@ impl Command for RecordTaskAccess {
     fn admit(self, admission: &mut Admission<'_>) -> Result<AdmissionDecision, ApiError> {
         let Self { task, verb, command } = self;
         // Killing a task gives no access to it, so it needs no more permission than scaling its service.
-        if verb != "kill" {
+        if verb != Verb::Kill {
             admission.check_task_access(task)?;
         }
         let command = command.chars().take(MAX_COMMAND_CHARS).collect();
         Ok(AdmissionDecision::propose_one(
-            Action::RecordTaskAccess { task, verb: verb.to_owned(), command },
+            Action::RecordTaskAccess { task, verb: verb.name().to_owned(), command },
             CommandSubject::Nothing,
         ))
     }

@@ -8,8 +8,6 @@ use super::view::{NodeOverview, Problem, Remedy, Subject};
 use crate::observed::raft_membership::ManagerStatus;
 use crate::views::{LeaderView, wording};
 
-pub(super) const CERTIFICATE_EXPIRED: &str = "certificate expired";
-
 pub(super) fn duplicate_machine_problems(view: &LeaderView<'_>, node: &Node, now: Timestamp) -> Vec<Problem> {
     let Some(facts) = view.observed.node_facts.get(&node.id) else { return Vec::new() };
     let addresses: BTreeSet<_> = facts.machines.duplicate_addresses(now).collect();
@@ -44,12 +42,13 @@ pub(super) fn duplicate_machine_problems(view: &LeaderView<'_>, node: &Node, now
     addresses.into_iter().map(problem).collect()
 }
 
-/// Returns the state, cause and remedies for a disconnected node that a restart cannot bring back.
+/// Returns the problem of a disconnected node that a restart cannot bring back.
 pub(super) fn rejoin_blocker(
     view: &LeaderView<'_>,
     overview: &NodeOverview,
     has_data: impl Fn() -> bool,
-) -> Option<(&'static str, String, Vec<Remedy>)> {
+    new_problem: impl Fn(&str, String, Vec<Remedy>) -> Problem,
+) -> Option<Problem> {
     let node = &overview.view.node;
     let fleet = &view.observed.fleet;
     if fleet.session(node.id).is_some() && fleet.accepts_tasks_with_data(node.id) {
@@ -67,7 +66,7 @@ pub(super) fn rejoin_blocker(
                 "the host joined again as node {}, e.g. after it was reinstalled; remove its old entry",
                 replacement.id
             );
-            return Some(("replaced", cause, vec![removal_remedy(view, overview, has_data())]));
+            return Some(new_problem("replaced", cause, vec![removal_remedy(view, overview, has_data())]));
         }
     }
     // Report only workers, because a manager with an expired certificate issues a new one to itself.
@@ -83,7 +82,8 @@ pub(super) fn rejoin_blocker(
             NodeRole::Worker => "worker",
             NodeRole::Manager => "manager",
         };
-        (CERTIFICATE_EXPIRED, cause, vec![Remedy::on_any_host(format!("swarmctl cluster join-token {role}"))])
+        let remedies = vec![Remedy::on_any_host(format!("swarmctl cluster join-token {role}"))];
+Problem { can_rejoin: true, ..new_problem("certificate expired", cause, remedies) }
     })
 }
 

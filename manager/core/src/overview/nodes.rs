@@ -36,8 +36,9 @@ pub(super) fn node_problem(
         remedies,
         ..Problem::new(format!("node {}", node.id), node_subject(node), state, since, cause)
     };
-    if let Some((state, cause, remedies)) = identity::rejoin_blocker(view, overview, &has_data) {
-        return Some(new(state, now, cause, remedies));
+    let new_now = |state: &str, cause, remedies| new(state, now, cause, remedies);
+    if let Some(problem) = identity::rejoin_blocker(view, overview, &has_data, new_now) {
+        return Some(problem);
     }
     if let Some(away) = overview.view.away_since {
         // Announced downtime is a problem only if a restart takes too long.

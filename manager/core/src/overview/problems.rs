@@ -213,6 +213,7 @@ impl ProblemSet {
             since,
             cause: sentences.collect::<Vec<_>>().join("; "),
             preceding_change: changes.describe_service_change(service, since),
+            can_rejoin: false,
             remedies,
         });
     }
@@ -315,7 +316,7 @@ impl ProblemSet {
         self.add_symptom(index, diagnosis, slot_problem);
         let problem = &mut self.list[index];
         // A node with an expired certificate can rejoin with its data, so suggest no remedies that abandon data.
-        if problem.state == identity::CERTIFICATE_EXPIRED {
+        if problem.can_rejoin {
             return;
         }
         // Removing the node stays the last remedy.

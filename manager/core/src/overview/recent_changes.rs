@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use swarm_model::legacy_text::audit::{self, DiffPart};
 use swarm_model::{
-    ChangeDetail, ChangeRecord, EventPayload, FieldChange, Node, ObjectKind, Service, Timestamp,
+    ChangeDetail, ChangeRecord, EventPayload, FieldChange, Node, ObjectKind, Service, Timestamp, Verb,
 };
 
 use super::slot_causes::CHANGE_BLAME_WINDOW;
@@ -34,7 +34,8 @@ impl<'a> RecentChanges<'a> {
         let mut changes = ChangesByObject::new();
         for event in self.store.audit().latest_changes() {
             let EventPayload::Change(change) = &event.payload else { continue };
-            let is_change = ["update", "rollback", "relocate", "deploy"].contains(&&*change.verb);
+            let is_change =
+                [Verb::Update, Verb::Rollback, Verb::Relocate, Verb::Deploy].contains(&change.verb());
             let key = match change.kind {
                 ObjectKind::Service | ObjectKind::Node => change.id.as_str(),
                 _ => change.name.as_str(),
@@ -92,9 +93,9 @@ impl<'a> RecentChanges<'a> {
 
 fn describe_change((at, change): (Timestamp, &ChangeRecord), since: Timestamp) -> String {
     let who = change.by.as_ref().map_or("the cluster", |by| &by.name);
-    let what = match change.verb.as_str() {
-        "rollback" => "started a rollback".to_owned(),
-        "relocate" => "moved the service to another node without its data".to_owned(),
+    let what = match change.verb() {
+        Verb::Rollback => "started a rollback".to_owned(),
+        Verb::Relocate => "moved the service to another node without its data".to_owned(),
         _ => describe_update(change),
     };
     format!(

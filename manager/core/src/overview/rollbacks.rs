@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use swarm_model::{ChangeRecord, Event, EventPayload, ObjectKind, Timestamp, legacy_text};
+use swarm_model::{ChangeRecord, Event, EventPayload, ObjectKind, Timestamp, Verb, legacy_text};
 
 use super::view::{Problem, Subject};
 use crate::store::Store;
@@ -34,7 +34,7 @@ pub(super) fn recent_rollbacks(store: &Store, now: Timestamp) -> Vec<Problem> {
 
 fn automatic_rollback(event: &Event) -> Option<(&Event, &ChangeRecord)> {
     let EventPayload::Change(change) = &event.payload else { return None };
-    (change.verb == "rollback" && change.by.is_none()).then_some((event, &**change))
+    (change.verb() == Verb::Rollback && change.by.is_none()).then_some((event, &**change))
 }
 
 /// Whether the service belongs to the stack. Uses only the two records, because the service may have been removed.
@@ -58,15 +58,7 @@ fn rollback_warning(store: &Store, at: Timestamp, change: &ChangeRecord) -> Prob
         );
         (&change.id, cause)
     };
-    Problem {
-        id: format!("rollback {id} {}", at.as_micros()),
-        subject: Subject { kind: change.kind, id: id.clone(), name: change.name.clone() },
-        affected: Vec::new(),
-        is_warning: true,
-        state: "rolled back".to_owned(),
-        since: at,
-        cause,
-        preceding_change: String::new(),
-        remedies: Vec::new(),
-    }
+    let subject = Subject { kind: change.kind, id: id.clone(), name: change.name.clone() };
+    let id = format!("rollback {id} {}", at.as_micros());
+    Problem { is_warning: true, ..Problem::new(id, subject, "rolled back", at, cause) }
 }

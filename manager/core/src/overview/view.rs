@@ -68,6 +68,8 @@ pub struct Problem {
     pub preceding_change: String,
     /// The suggested fixes, best first.
     pub remedies: Vec<Remedy>,
+    /// Whether the subject is a node that only has to join again, which keeps its data.
+    pub can_rejoin: bool,
 }
 
 impl Problem {
@@ -84,6 +86,7 @@ impl Problem {
             since,
             cause,
             preceding_change: String::new(),
+            can_rejoin: false,
             remedies: Vec::new(),
         }
     }

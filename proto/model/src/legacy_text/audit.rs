@@ -1,11 +1,15 @@
-//! The encoding of [`crate::ChangeRecord::difference`], which state formats before 14 store.
+//! The encoding of [`crate::ChangeRecord::difference`], which state formats before 14 store. Also the names that
+//! audit events store in every format.
 
 use super::COMPLETED_WITH_FAILURES;
-use crate::{StackState, UpdateState};
+use crate::{FieldChange, FileKind, StackState, UpdateState};
 
 pub const PART_SEPARATOR: &str = ", ";
 /// The field name of a service's image in an audit text. The image is always the text's first part.
 pub const IMAGE_FIELD: &str = "image";
+pub const STOPPED_FIELD: &str = "stopped";
+/// The start of the recorded command of a copy into a container.
+pub const COPY_IN_PREFIX: &str = "to ";
 const ARROW: &str = " -> ";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -122,6 +126,17 @@ fn stack_state_name(state: StackState) -> &'static str {
 }
 
 /// The literals are the strings that release b05ddb37 stored.
+/// Returns the field name of a service's use of a secret or config.
+pub fn file_field(kind: FileKind, name: &str) -> String {
+    format!("{kind}.{name}")
+}
+
+/// Whether a change of the field starts a rolling update.
+pub fn starts_rollout(field: &str) -> bool {
+    let in_place = ["replicas", "label.", STOPPED_FIELD, "sleep-after", "update-", "rollback-", "autoscale"];
+    field != FieldChange::OTHER_FIELD && !in_place.iter().any(|prefix| field.starts_with(prefix))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -18,7 +18,7 @@ impl Page {
         for problem in &explanation.problems {
             let mut problem = problem.clone();
             // Omit the suggested commands that would only run `explain` again.
-            problem.remedies.retain(|remedy| !remedy.command.starts_with("swarmctl explain "));
+            problem.remedies.retain(|remedy| !runs_explain(remedy));
             self.add_problem(&problem);
         }
         if !explanation.facts.is_empty() {
@@ -94,4 +94,8 @@ impl Page {
             self.add_line(&format!("  and {} more", tasks.len() - shown.len()));
         }
     }
+}
+
+fn runs_explain(remedy: &v1::Remedy) -> bool {
+    shlex::Shlex::new(&remedy.command).take(2).eq(["swarmctl", "explain"])
 }

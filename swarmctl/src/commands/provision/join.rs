@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroUsize;
 
 use futures_util::{StreamExt, TryStreamExt, future, stream};
-use swarm_proto::v1;
+use swarm_proto::{legacy, v1};
 
 use super::health::{self, HealthGoal};
 use super::host::{DaemonConnection, Host, PARALLEL_UPLOADS};
@@ -204,12 +204,12 @@ async fn join(
     Ok(())
 }
 
-/// Explains a failed init or join. Matching on the message only selects the hint.
+/// Explains a failed init or join.
 fn node_failure(host: &Host, error: tonic::Status) -> Failure {
-    let hint = if error.message().contains("no manager could be reached") {
+    let hint = if legacy::reached_no_manager(&error) {
         "open the cluster's ports in the security group, ufw or firewalld (\"Firewalls\" in docs/install.md), and run \
          this command again; the hosts must reach each other at their own addresses, without NAT"
-    } else if error.message().contains("--data-path-addr") {
+    } else if legacy::has_foreign_address(&error) {
         "omit --advertise-addr or pass an interface name; a cloud server's public address is usually behind NAT"
     } else {
         return host.failure(error);

@@ -1,6 +1,7 @@
 //! Renders cluster events as lists of changes, each with its time and author.
 
 use maud::{Markup, html};
+use swarm_model::Verb;
 use swarm_proto::v1::{ObjectKind, TaskState};
 use swarm_proto::{legacy, v1};
 
@@ -69,25 +70,31 @@ fn render_event(ctx: &RenderContext<'_>, event: &v1::Event, text: &Markup) -> Ma
 
 /// Whether an event is worth listing. Progress events of an update are listed only if they report a problem.
 fn is_noteworthy(event: &v1::Event) -> bool {
-    event.verb != "progress" || legacy::event_details(event).is_setback
+    event.verb() != Verb::Progress || legacy::event_details(event).is_setback
 }
 
 /// Returns the text that follows the object's name, e.g. `: image 2.14.0 → 2.15.0` or ` created: image nginx:1`.
 pub fn describe_event(event: &v1::Event, colon: &str) -> String {
     let difference = sanitize(&legacy::event_details(event).brief);
-    let is_task_end = event.verb == "finish" && event.kind() == ObjectKind::Task;
-    let verb = match event.verb.as_str() {
-        "update" | "progress" | "down" | "return" | "restart" | "shutdown" | "deploy" => "",
-        "create" => "created",
-        "remove" => "removed",
-        "join" => "joined",
+    let is_task_end = event.verb() == Verb::Finish && event.kind() == ObjectKind::Task;
+    let verb = match event.verb() {
+        Verb::Update
+        | Verb::Progress
+        | Verb::Down
+        | Verb::Return
+        | Verb::Restart
+        | Verb::Shutdown
+        | Verb::Deploy => "",
+        Verb::Create => "created",
+        Verb::Remove => "removed",
+        Verb::Join => "joined",
         _ if is_task_end => "ended,",
-        verb => verb,
+        _ => event.verb.as_str(),
     };
     match (verb, difference.as_str()) {
         ("", "") => format!(" {}", event.verb),
-        ("", _) if event.verb == "down" => format!(" is down: {difference}"),
-        ("", _) if event.verb == "return" => format!(" {difference}"),
+        ("", _) if event.verb() == Verb::Down => format!(" is down: {difference}"),
+        ("", _) if event.verb() == Verb::Return => format!(" {difference}"),
         ("", _) => format!("{colon}{difference}"),
         (_, "") => format!(" {verb}"),
         (_, _) if is_task_end => format!(" {verb} {difference}"),

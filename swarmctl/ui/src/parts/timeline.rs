@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use maud::{Markup, html};
+use swarm_model::Verb;
 use swarm_proto::v1::{ObjectKind, TaskState};
 use swarm_proto::{legacy, v1};
 
@@ -94,7 +95,7 @@ fn version_periods(history: &[v1::Event]) -> Vec<VersionPeriod> {
         if let (true, Some(version)) = (ran.is_empty(), before) {
             ran.push(VersionPeriod { since: 0, version, failed: false });
         }
-        if event.verb == "rollback"
+        if event.verb() == Verb::Rollback
             && let Some(last) = ran.last_mut()
         {
             last.failed = true;

@@ -102,7 +102,7 @@ commands! {
     RollbackService => drawn!(Services, |it| it.roll_back_service()?),
     RelocateService => drawn!(Services, |it| RelocateService { service: it.name("db"), slots: Vec::new() }),
     RemoveService => drawn!(Services, |it| RemoveService(it.rarely()?.service()?.id.to_string())),
-    RecordTaskAccess => drawn!(Services, |it| RecordTaskAccess { task: it.task()?, verb: "exec", command: it.text(4) }),
+    RecordTaskAccess => drawn!(Services, |it| RecordTaskAccess { task: it.task()?, verb: swarm_model::Verb::Exec, command: it.text(4) }),
     UpdateFile => drawn!(Services, |it| it.update_secret()?),
     RemoveFile => drawn!(Services, |it| RemoveFile { kind: FileKind::Secret, file: it.name("spare") }),
     RemoveNetwork => drawn!(Services, |it| RemoveNetwork(it.name("net"))),

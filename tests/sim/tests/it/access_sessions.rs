@@ -10,7 +10,7 @@ fn access_session_is_audited_with_its_command() {
     world.run_service(&specs::service("web", 1), 1);
     let task = world.query(ListTasks { service: None, node: None }).expect("a leader answers")[0].task.id;
     let command = format!("sh -c {}", "x".repeat(10_000));
-    world.command(RecordTaskAccess { task, verb: "exec", command }).expect("it is noted");
+    world.command(RecordTaskAccess { task, verb: swarm_model::Verb::Exec, command }).expect("it is noted");
     let query = EventQuery { start: QueryStart::Everything, kinds: vec![ObjectKind::Task], limit: 1_000 };
     let events = world.query(query).expect("the trail is there");
     let sessions: Vec<_> = events

@@ -180,7 +180,7 @@ fn only_admins_can_change_or_access_a_privileged_container() {
     assert!(text.contains("--privileged requires the admin role"), "{text}");
     // The check also applies while the tasks of the removed service are still stopping.
     world.command(RemoveService("web".to_owned())).expect("it is removed");
-    let access = RecordTaskAccess { task, verb: "exec", command: "sh".to_owned() };
+    let access = RecordTaskAccess { task, verb: swarm_model::Verb::Exec, command: "sh".to_owned() };
     let text = world.command(access).unwrap_err().to_string();
     assert!(text.contains("--privileged requires the admin role"), "{text}");
 }

@@ -118,7 +118,8 @@ fn only_admins_can_change_or_enter_a_container_with_a_privileged_revision() {
         change(&mut world, "web", |spec| spec.task.container.privileged ^= true).unwrap();
         world.caller = Principal::Operator(Actor { name: "ann".to_owned(), role: OperatorRole::Deployer });
         let changed = change(&mut world, "web", |spec| spec.task.container.cpu_shares = Some(2));
-        let entered = world.command(RecordTaskAccess { task, verb: "copy", command: String::new() });
+        let entered =
+            world.command(RecordTaskAccess { task, verb: swarm_model::Verb::Copy, command: String::new() });
         for error in [changed.unwrap_err(), format!("{:?}", entered.unwrap_err())] {
             assert!(error.contains("--privileged requires the admin role"), "{error}");
         }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use swarm_model::{BackupSchedule, FileKind, FileObject, Service, ServiceSpec, StackRevision};
+use swarm_model::{BackupSchedule, FileKind, FileObject, Service, ServiceSpec, StackRevision, Verb};
 
 use super::names::add_owner;
 use super::{CheckScope, ScopeCheck, Verdict, not_found};
@@ -96,7 +96,7 @@ pub fn access_task(check: &ScopeCheck<'_, '_>, command: &mut RecordTaskAccess) -
     let (task, service) = found.ok_or_else(|| not_found(ResourceKind::Task, &id.to_string()))?;
     // Killing a task gives no access to it.
     let is_allowed =
-        *verb == "kill" || check.store.spec_of(task).is_some_and(|spec| check.check_access(spec).is_ok());
+        *verb == Verb::Kill || check.store.spec_of(task).is_some_and(|spec| check.check_access(spec).is_ok());
     if is_allowed { Ok(()) } else { Err(check.control_error(service)) }
 }
 

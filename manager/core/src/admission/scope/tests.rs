@@ -7,8 +7,8 @@ use std::sync::Arc;
 use swarm_model::{
     Actor, Dependency, DependencyCondition, DesiredState, FileContent, FileKey, FileKind, FileTarget,
     FileUse, ForwardAuth, Mount, MountKind, NetworkSpec, NodeVolumes, OperatorRole, PortMode, PortSpec,
-    Principal, Route, RouteTls, Scope, ServiceMode, ServiceSpec, Stack, TaskId, VolumeHostPath, VolumeScope,
-    VolumeSize, VolumeSpec,
+    Principal, Route, RouteTls, Scope, ServiceMode, ServiceSpec, Stack, TaskId, Verb, VolumeHostPath,
+    VolumeScope, VolumeSize, VolumeSpec,
 };
 
 use super::Labels;
@@ -98,7 +98,7 @@ impl World {
         UpdateFile { kind, file: name.to_owned(), version, labels, content, signal: None }
     }
 
-    fn access(&mut self, name: &str, verb: &'static str) -> RecordTaskAccess {
+    fn access(&mut self, name: &str, verb: Verb) -> RecordTaskAccess {
         let service = self.0.store.service_by_name(name).unwrap();
         let task = NewTask {
             id: TaskId::from_u128(u128::from(self.0.store.applied_index())),
@@ -329,7 +329,7 @@ fn a_service_with_foreign_access_can_be_scaled_but_not_controlled() {
         world.assert_rejected(case, world.rotate("shop_key"));
         let primary = Some("shop_web".to_owned());
         world.assert_rejected(case, service("shop_sidecar", |it| it.task.container.network_of = primary));
-        let (exec, kill) = (world.access("shop_web", "exec"), world.access("shop_web", "kill"));
+        let (exec, kill) = (world.access("shop_web", Verb::Exec), world.access("shop_web", Verb::Kill));
         world.assert_rejected(case, exec);
         assert_eq!(world.as_team(kill), Ok(()), "{case}");
         assert_eq!(world.as_team(deployment(|it| it.task.force_update = 1)), Ok(()), "{case}");
@@ -378,7 +378,7 @@ fn volume_commands(name: &str) -> Vec<AnyCommand> {
 #[test]
 fn a_foreign_target_is_not_found_by_name_id_or_prefix() {
     let mut world = World::new();
-    let exec = world.access("bank_web", "kill");
+    let exec = world.access("bank_web", Verb::Kill);
     let store = &world.0.store;
     let queries = |name: &str, id: String| [name.to_owned(), name.replace("bank", "benk"), id];
     let (update, rotation) = (world.update("bank_web", |_| {}), world.rotate("bank_key"));
@@ -566,7 +566,7 @@ fn everyday_work_succeeds_in_an_own_stack() {
     for deployment in [DeployStack { dry_run: true, ..up.clone() }, up.clone(), up] {
         world.as_team(deployment).unwrap();
     }
-    let exec = world.access("shop_x-auth", "exec");
+    let exec = world.access("shop_x-auth", Verb::Exec);
     world.as_team(exec).unwrap();
     world.as_team(world.rotate("shop_api_token")).unwrap();
     world.as_team(UpdateFile { labels: Labels::new(), ..world.rotate("shop_api_token") }).unwrap();

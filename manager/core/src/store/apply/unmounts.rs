@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use swarm_model::{
     Actor, ChangeDetail, ChangeRecord, EventPayload, Mount, MountKind, NodeId, ObjectKind, RemovedBinds,
-    Service, Timestamp, Unmount, VolumeScope,
+    Service, Timestamp, Unmount, Verb, VolumeScope,
 };
 
 use super::StoreChange;
@@ -52,7 +52,7 @@ impl Store {
         }
         self.clear_removal_marks(&changes.created_names);
         let event = |(name, detail): (&String, ChangeDetail)| {
-            let (kind, verb, id) = (ObjectKind::Volume, "unmount".to_owned(), String::new());
+            let (kind, verb, id) = (ObjectKind::Volume, Verb::Unmount.name().to_owned(), String::new());
             let (name, difference, detail) = (name.clone(), String::new(), Some(detail));
             let record = ChangeRecord { by: by.cloned(), kind, verb, id, name, difference, detail };
             PendingEvent { payload: EventPayload::Change(Box::new(record)), earlier_stack: None }

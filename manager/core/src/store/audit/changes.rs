@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use swarm_model::{
     AcmeSettings, Actor, ChangeDetail as Detail, ChangeRecord, FieldChange, FileObject, HostCertificate,
-    NodeId, ObjectKind, OperatorId, Service, ServiceId, StackState, UpdateState,
+    NodeId, ObjectKind, OperatorId, Service, ServiceId, StackState, UpdateState, Verb,
 };
 
 use super::spec_diff::{changed_fields, changed_file_labels, changed_node_fields, short_image_name};
@@ -20,7 +20,7 @@ pub(super) const MAX_REASON_LEN: usize = 256;
 pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action) -> Option<ChangeRecord> {
     let host = |id: &NodeId| store.node(*id).map(|it| it.engine.hostname.clone()).unwrap_or_default();
     let cluster =
-        |detail| new_change_record(ObjectKind::Cluster, "update", store.cluster()?.id, "", Some(detail));
+        |detail| new_change_record(ObjectKind::Cluster, Verb::Update, store.cluster()?.id, "", Some(detail));
     let node = |verb, id: &NodeId, detail| new_change_record(ObjectKind::Node, verb, id, &host(id), detail);
     let service = |verb, id: &ServiceId, detail| {
         new_change_record(
@@ -46,7 +46,7 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
         |verb, name: &str, detail| new_change_record(ObjectKind::Volume, verb, "", name, Some(detail));
     let moving = |id: &u64, detail| {
         let names: Vec<&str> = store.volumes_of_move(*id).map(|it| it.name.as_str()).collect();
-        volume("move", &names.join(", "), detail).filter(|_| !names.is_empty())
+        volume(Verb::Move, &names.join(", "), detail).filter(|_| !names.is_empty())
     };
     let short = |reason: &str| reason.chars().take(MAX_REASON_LEN).collect::<String>();
     match action {
@@ -83,7 +83,7 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
         | Action::RecordTokenUse { job: None, .. }
         | Action::RenewOperator { .. } => None,
 
-        Action::CreateCluster(new) => new_change_record(ObjectKind::Cluster, "create", new.id, "", None),
+        Action::CreateCluster(new) => new_change_record(ObjectKind::Cluster, Verb::Create, new.id, "", None),
         Action::SetJoinSecret { role, .. } => cluster(Detail::JoinTokenRotated(*role)),
         Action::SetCertificateLife { life } => cluster(Detail::CertificateLife(*life)),
         Action::SetNodeLoss { loss } => cluster(Detail::HeartbeatTimeouts(*loss)),
@@ -118,19 +118,19 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
 
         Action::CreateNode(new) => {
             let detail = Detail::NodeJoined(new.spec.role);
-            new_change_record(ObjectKind::Node, "join", new.id, &new.engine.hostname, Some(detail))
+            new_change_record(ObjectKind::Node, Verb::Join, new.id, &new.engine.hostname, Some(detail))
         }
         Action::UpdateNode { node: id, spec, .. } => {
-            node("update", id, Some(Detail::Options(changed_node_fields(&store.node(*id)?.spec, spec))))
+            node(Verb::Update, id, Some(Detail::Options(changed_node_fields(&store.node(*id)?.spec, spec))))
         }
-        Action::RegisterManager { node: id, .. } => node("update", id, Some(Detail::Promoted)),
-        Action::UnregisterManager { node: id, .. } => node("update", id, Some(Detail::Demoted)),
-        Action::RemoveNode { node: id } => node("remove", id, None),
+        Action::RegisterManager { node: id, .. } => node(Verb::Update, id, Some(Detail::Promoted)),
+        Action::UnregisterManager { node: id, .. } => node(Verb::Update, id, Some(Detail::Demoted)),
+        Action::RemoveNode { node: id } => node(Verb::Remove, id, None),
 
         Action::CreateService(new) => {
             let image = short_image_name(&new.spec.task.container).to_owned();
             let detail = Detail::ServiceCreated { image, mode: new.spec.mode };
-            new_change_record(ObjectKind::Service, "create", new.id, &new.spec.name, Some(detail))
+            new_change_record(ObjectKind::Service, Verb::Create, new.id, &new.spec.name, Some(detail))
         }
         Action::UpdateService(update) => {
             let current = store.service(update.service)?;
@@ -139,14 +139,14 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
             let is_instant = by.is_none() && is_current_format && is_instant_rollback(current, update);
             let is_new = !(is_current_format && continues_rollback(current, update));
             if is_instant || is_new && has_state(update, UpdateState::RollbackStarted) {
-                service("rollback", &current.id, Some(changed_options(current, update)))
+                service(Verb::Rollback, &current.id, Some(changed_options(current, update)))
             } else {
-                service("update", &current.id, Some(service_update_detail(current, by, update)))
+                service(Verb::Update, &current.id, Some(service_update_detail(current, by, update)))
             }
         }
         Action::ScaleService { service: id, replicas, reason, .. } => {
             let (before, reason) = (store.service(*id)?.replicas(), reason.clone());
-            service("update", id, Some(Detail::Autoscaled { before, after: *replicas, reason }))
+            service(Verb::Update, id, Some(Detail::Autoscaled { before, after: *replicas, reason }))
         }
         Action::SetUpdateStatus { service: id, update, .. } => {
             let current = store.service(*id)?.update.as_ref();
@@ -154,31 +154,33 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
                 return None;
             }
             let detail = Detail::UpdateProgress { state: update.state, message: update.message.clone() };
-            service("progress", id, Some(detail))
+            service(Verb::Progress, id, Some(detail))
         }
-        Action::RemoveService { service: id } => service("remove", id, None),
+        Action::RemoveService { service: id } => service(Verb::Remove, id, None),
         Action::AbandonData { service: id, slot, from } => {
-            service("relocate", id, Some(Detail::DataAbandoned { slot: *slot, node: host(from) }))
+            service(Verb::Relocate, id, Some(Detail::DataAbandoned { slot: *slot, node: host(from) }))
         }
         Action::RestoreSlot { service: id, slot, to, .. } => {
             let detail = Detail::SlotRestored { slot: *slot, node: host(to) };
-            service("restore", &store.service(*id)?.id, Some(detail))
+            service(Verb::Restore, &store.service(*id)?.id, Some(detail))
         }
         Action::RecordTaskAccess { task, verb, command } => {
             let task = store.task(*task)?;
             let name = format!("{}.{}", store.shared_service_name(task.service), task.slot);
             let node = task.node.as_ref().map(host).unwrap_or_default();
             let detail = Detail::TaskAccessed { node, command: command.clone() };
-            new_change_record(ObjectKind::Task, verb, task.id, &name, Some(detail))
+            // The entry's own name is kept, because a newer leader may know more verbs.
+            let record = new_change_record(ObjectKind::Task, Verb::Unknown, task.id, &name, Some(detail))?;
+            Some(ChangeRecord { verb: verb.clone(), ..record })
         }
         Action::DeployStack(deployment) => stack_deployment_record(deployment),
         Action::SetStackStatus { stack, status, .. } => {
             let detail = Detail::StackProgress { state: status.state, message: status.message.clone() };
-            new_change_record(ObjectKind::Stack, "progress", "", stack, Some(detail))
+            new_change_record(ObjectKind::Stack, Verb::Progress, "", stack, Some(detail))
         }
 
         Action::InviteOperator(new) => {
-            let verb = if new.token.is_some() { "create" } else { "invite" };
+            let verb = if new.token.is_some() { Verb::Create } else { Verb::Invite };
             let detail = match &new.scope {
                 Some(scope) => Detail::Message(short(&format!("as {} for {scope}", new.role))),
                 None => Detail::OperatorInvited(new.role),
@@ -187,78 +189,78 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
         }
         Action::SetOperatorScope { operator: id, scope } => {
             let detail = Some(Detail::Message(short(&format!("limited to {scope}"))));
-            operator("update", id).map(|record| ChangeRecord { detail, ..record })
+            operator(Verb::Update, id).map(|record| ChangeRecord { detail, ..record })
         }
         Action::RecordTokenUse { operator: id, job: Some(job) } => {
             let detail = Some(Detail::Message(job.to_string()));
-            operator("login", id).map(|record| ChangeRecord { detail, ..record })
+            operator(Verb::Login, id).map(|record| ChangeRecord { detail, ..record })
         }
-        Action::RegisterOperator { operator: id, .. } => operator("enrol", id),
-        Action::RemoveOperator { operator: id, .. } => operator("remove", id),
+        Action::RegisterOperator { operator: id, .. } => operator(Verb::Register, id),
+        Action::RemoveOperator { operator: id, .. } => operator(Verb::Remove, id),
 
         Action::PutImage(image) => {
-            let verb = if store.image(&image.name).is_some() { "update" } else { "create" };
+            let verb = if store.image(&image.name).is_some() { Verb::Update } else { Verb::Create };
             new_change_record(ObjectKind::Image, verb, &image.digest, &image.name, None)
         }
         Action::RecordFailedBuild { names, reason } => new_change_record(
             ObjectKind::Image,
-            "build failed",
+            Verb::BuildFailed,
             "",
             names,
             Some(Detail::Message(reason.clone())),
         ),
         Action::RemoveImage { name } => new_change_record(
             ObjectKind::Image,
-            "remove",
+            Verb::Remove,
             store.image(name).map_or("", |it| &it.digest),
             name,
             None,
         ),
 
-        Action::CreateFile { file: new, .. } => file("create", new, None),
+        Action::CreateFile { file: new, .. } => file(Verb::Create, new, None),
         Action::UpdateFile { file: id, labels, content, .. } => {
             let current = store.file(*id)?;
-            file("update", current, Some(file_update_detail(current, labels, content.as_ref())))
+            file(Verb::Update, current, Some(file_update_detail(current, labels, content.as_ref())))
         }
-        Action::RemoveFile { file: id } => file("remove", store.file(*id)?, None),
+        Action::RemoveFile { file: id } => file(Verb::Remove, store.file(*id)?, None),
 
         Action::CreateNetwork(new) => {
             let detail =
                 Detail::NetworkCreated { subnet: new.spec.subnet, ipv6_subnet: new.spec.ipv6_subnet };
-            new_change_record(ObjectKind::Network, "create", new.id, &new.spec.name, Some(detail))
+            new_change_record(ObjectKind::Network, Verb::Create, new.id, &new.spec.name, Some(detail))
         }
         Action::RemoveNetwork { network } => new_change_record(
             ObjectKind::Network,
-            "remove",
+            Verb::Remove,
             network,
             &store.network(*network)?.spec.name,
             None,
         ),
 
-        Action::CreateVolume(new) => new_change_record(ObjectKind::Volume, "create", "", &new.name, None),
+        Action::CreateVolume(new) => new_change_record(ObjectKind::Volume, Verb::Create, "", &new.name, None),
         Action::AccessVolume { volume: name, node, access } => {
             let verb = match access {
-                VolumeAccessKind::Export => "export",
-                VolumeAccessKind::Import => "import",
-                VolumeAccessKind::BackUp => "backup",
-                VolumeAccessKind::Restore => "restore",
+                VolumeAccessKind::Export => Verb::Export,
+                VolumeAccessKind::Import => Verb::Import,
+                VolumeAccessKind::BackUp => Verb::Backup,
+                VolumeAccessKind::Restore => Verb::Restore,
             };
             volume(verb, name, Detail::VolumeAccessed { node: host(node) })
         }
         Action::RecordBackup { volume: name, failure: Some(reason), .. } => {
-            volume("backup failed", name, Detail::Message(short(reason)))
+            volume(Verb::BackupFailed, name, Detail::Message(short(reason)))
         }
         Action::SetBackups { volume: name, schedule } => {
-            volume("schedule backups", name, schedule_detail(schedule.as_deref()))
+            volume(Verb::ScheduleBackups, name, schedule_detail(schedule.as_deref()))
         }
         Action::DiscardCopy { volume: name, node, .. } => {
-            volume("remove copy", name, Detail::CopyDiscarded { node: host(node) })
+            volume(Verb::RemoveCopy, name, Detail::CopyDiscarded { node: host(node) })
         }
         Action::AdoptVolumes { volumes, node } => {
-            volume("move", &volumes.join(", "), Detail::CopyAdopted { node: host(node) })
+            volume(Verb::Move, &volumes.join(", "), Detail::CopyAdopted { node: host(node) })
         }
         Action::StartMove { volumes, to, .. } => {
-            volume("move", &volumes.join(", "), Detail::MoveStarted { node: host(to) })
+            volume(Verb::Move, &volumes.join(", "), Detail::MoveStarted { node: host(to) })
         }
         Action::StopForMove { id } => moving(id, Detail::MoveStopsTasks),
         Action::FinishMove { id } => {
@@ -267,19 +269,19 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
         }
         Action::AbortMove { id, reason } => moving(id, Detail::MoveAborted { reason: short(reason) }),
         Action::FailOverVolume { volume: name, to, .. } => {
-            volume("move", name, Detail::FailedOver { node: host(to) })
+            volume(Verb::Move, name, Detail::FailedOver { node: host(to) })
         }
         Action::SetVolumeHostPath { volume: name, directory } => {
             let location = format!("{}:{}", host(&directory.node), directory.path);
-            volume("update", name, Detail::Options(vec![FieldChange::new("directory", "", location)]))
+            volume(Verb::Update, name, Detail::Options(vec![FieldChange::new("directory", "", location)]))
         }
         Action::SetWarmCopies { volume: name, copies } => {
             let before = store.volume(name)?.warm_copies;
-            volume("update", name, Detail::WarmCopies { before, after: *copies })
+            volume(Verb::Update, name, Detail::WarmCopies { before, after: *copies })
         }
         Action::RemoveVolume { name, .. } => {
             let nodes = store.volume(name)?.nodes.iter().map(host).collect();
-            volume("remove", name, Detail::VolumeRemoved { nodes })
+            volume(Verb::Remove, name, Detail::VolumeRemoved { nodes })
         }
     }
 }
@@ -287,12 +289,12 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
 /// Builds a record. The result is always `Some`, so that it can be the value of an arm of [`describe_change`].
 fn new_change_record(
     kind: ObjectKind,
-    verb: &str,
+    verb: Verb,
     id: impl ToString,
     name: &str,
     detail: Option<Detail>,
 ) -> Option<ChangeRecord> {
-    let (verb, id, name) = (verb.to_owned(), id.to_string(), name.to_owned());
+    let (verb, id, name) = (verb.name().to_owned(), id.to_string(), name.to_owned());
     Some(ChangeRecord { by: None, kind, verb, id, name, difference: String::new(), detail })
 }
 
@@ -369,11 +371,11 @@ fn schedule_detail(schedule: Option<&swarm_model::BackupSchedule>) -> Detail {
 
 fn stack_deployment_record(deployment: &StackDeployment) -> Option<ChangeRecord> {
     let (verb, detail) = match &deployment.revision {
-        None => ("remove", None),
+        None => (Verb::Remove, None),
         Some(_) if deployment.status.state == StackState::RollingBack => {
-            ("rollback", Some(Detail::Message(deployment.status.message.clone())))
+            (Verb::Rollback, Some(Detail::Message(deployment.status.message.clone())))
         }
-        Some(revision) => ("deploy", Some(revision.detail())),
+        Some(revision) => (Verb::Deploy, Some(revision.detail())),
     };
     new_change_record(ObjectKind::Stack, verb, "", &deployment.stack, detail)
 }

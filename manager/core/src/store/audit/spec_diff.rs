@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 
+use swarm_model::legacy_text::audit::{STOPPED_FIELD, file_field};
 use swarm_model::route_options::{OPTIONS, RouteOption};
 use swarm_model::{
     AuditValue, ContainerSpec, FieldChange, FieldValue, FileTarget, GenericDemand, HealthCheck, HealthTest,
@@ -122,7 +123,7 @@ impl SpecFields {
         fields.add_update_policy("update", &spec.update);
         fields.add_update_policy("rollback", &spec.rollback);
         fields.set_from_debug("on-node-loss", &spec.on_node_loss);
-        fields.set_flag("stopped", spec.stopped);
+        fields.set_flag(STOPPED_FIELD, spec.stopped);
         fields.set_flag("follow-tag", spec.follow_tag);
         fields.set_from_debug("endpoint-mode", &spec.endpoint_mode);
         fields.set_from_debug("session-affinity", &spec.session_affinity);
@@ -175,7 +176,7 @@ impl SpecFields {
                 }
                 FileTarget::Env { name } => format!("env {name}"),
             };
-            let name = format!("{}.{}", usage.file.kind, usage.file.name);
+            let name = file_field(usage.file.kind, &usage.file.name);
             self.set_text(&name, format!("version {}", usage.file.version));
             self.set_text(&format!("{name}.target"), target_text);
         }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use swarm_model::legacy_text::audit::file_field;
 use swarm_model::{ChangeDetail, FieldChange, FieldValue, FileKind, ServiceSpec};
 
 use crate::store::{Action, Store};
@@ -21,10 +22,8 @@ pub(super) fn name_secrets(store: &Store, action: &Action, detail: ChangeDetail)
         ChangeDetail::Deployed(changes) => ChangeDetail::DeployedWithSecrets { changes, secrets },
         // An update already lists them. They follow the image, so that other options cannot push them out of the event.
         ChangeDetail::Options(mut fields) => {
-            let is_given = |it: &FieldChange| {
-                let name = it.field.strip_prefix("secret.").filter(|_| it.before == FieldValue::Unset);
-                name.is_some_and(|name| secrets.iter().any(|secret| secret == name))
-            };
+            let given: Vec<_> = secrets.iter().map(|name| file_field(FileKind::Secret, name)).collect();
+            let is_given = |it: &FieldChange| it.before == FieldValue::Unset && given.contains(&it.field);
             fields.sort_by_key(|it| (it.field != FieldChange::IMAGE_FIELD, !is_given(it)));
             ChangeDetail::Options(fields)
         }
