@@ -13,6 +13,7 @@ use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
 
 use rustix::net::{AddressFamily, sockopt};
+use swarm_errors::ignore_not_found;
 use swarm_model::TaskId;
 use swarm_runtime::Container;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -55,10 +56,7 @@ impl DockerSockets {
     }
 
     pub fn remove(&self, task: TaskId) -> io::Result<()> {
-        match fs::remove_file(self.path(task)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            other => other,
-        }
+        ignore_not_found(fs::remove_file(self.path(task)))
     }
 
     fn serve(&self, task: TaskId, listener: UnixListener) -> io::Result<DropGuard> {

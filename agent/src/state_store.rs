@@ -22,7 +22,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use swarm_agent_core::{Networks, NodeRecord, RecordChange, TaskRecord};
-use swarm_errors::chain;
+use swarm_errors::{chain, ignore_not_found};
 use swarm_model::{NetworkId, NetworkTable, TaskId, Timestamp};
 
 use crate::clock::Clock;
@@ -248,10 +248,7 @@ fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, StateError> {
 }
 
 fn remove(path: &Path) -> Result<(), StateError> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        other => other.map_err(io_error("remove", path)),
-    }
+    ignore_not_found(fs::remove_file(path)).map_err(io_error("remove", path))
 }
 
 fn sync(path: &Path) -> Result<(), StateError> {

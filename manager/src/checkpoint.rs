@@ -12,7 +12,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use swarm_errors::chain;
+use swarm_errors::{chain, if_found, ignore_not_found};
 use swarm_manager_core::interface::{Checkpoint, CheckpointState};
 use tracing::{info, warn};
 
@@ -181,10 +181,7 @@ fn copy_directory(from: &Path, temporary: &Path, to: &Path) -> io::Result<()> {
 
 fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
     create_directory(to)?;
-    let entries = match fs::read_dir(from) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        entries => entries?,
-    };
+    let Some(entries) = if_found(fs::read_dir(from))? else { return Ok(()) };
     for entry in entries {
         let entry = entry?;
         let target: PathBuf = to.join(entry.file_name());
@@ -199,10 +196,7 @@ fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 fn remove_directory(path: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    ignore_not_found(fs::remove_dir_all(path))
 }
 
 #[cfg(test)]

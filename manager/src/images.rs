@@ -25,7 +25,7 @@ mod scope;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 use std::path::Path;
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -86,7 +86,7 @@ struct ImagesInner {
     /// The registry options from this node's configuration.
     options: RegistryOptions,
     /// The registry client, and the cluster's registry settings that it was created with.
-    registry: std::sync::Mutex<(BTreeMap<String, RegistryConfig>, Registry)>,
+    registry: parking_lot::Mutex<(BTreeMap<String, RegistryConfig>, Registry)>,
     transfer_permits: Semaphore,
     peers: Peers,
     fetch_permits: Semaphore,
@@ -101,10 +101,10 @@ struct ImagesInner {
     deployment_lock: RwLock<()>,
     /// The names that are built for a deployment that has not started yet, with the start of their builds.
     reserved_names: Mutex<BTreeMap<String, Instant>>,
-    peer_tracker: std::sync::Mutex<PeerTracker>,
+    peer_tracker: parking_lot::Mutex<PeerTracker>,
     /// For recently requested layers, the list of their separately compressed parts (frames), newest last.
     frame_cache: Mutex<Vec<(Digest, Bytes)>>,
-    config_cache: std::sync::Mutex<BTreeMap<String, Arc<swarm_image::ImageConfig>>>,
+    config_cache: parking_lot::Mutex<BTreeMap<String, Arc<swarm_image::ImageConfig>>>,
 }
 
 impl Images {
@@ -128,9 +128,9 @@ impl Images {
                 gc_run_lock: Mutex::new(()),
                 deployment_lock: RwLock::default(),
                 reserved_names: Mutex::default(),
-                peer_tracker: std::sync::Mutex::default(),
+                peer_tracker: parking_lot::Mutex::default(),
                 frame_cache: Mutex::default(),
-                config_cache: std::sync::Mutex::default(),
+                config_cache: parking_lot::Mutex::default(),
             }),
             Requester { by: Principal::Manager, stack: None },
         ))
@@ -344,7 +344,7 @@ impl Images {
         request: &TrackerRequest<'_>,
         is_build_base: bool,
     ) -> Result<Option<TrackerResponse>, ImageError> {
-        let tracker = || self.0.peer_tracker.lock().unwrap_or_else(PoisonError::into_inner);
+        let tracker = || self.0.peer_tracker.lock();
         if !tracker().is_admitted(key, request.node) {
             let image_use = GetImageUse { node: request.node, digest: key.0.to_string() };
             let image_use = self.0.engine.query(image_use).await?;

@@ -13,7 +13,6 @@ mod error;
 mod initial_credentials;
 
 use std::fs::{self, DirBuilder};
-use std::io;
 use std::net::SocketAddrV4;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -22,6 +21,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use rustls::ServerConfig;
+use swarm_errors::ignore_not_found;
 use swarm_image::RegistryOptions;
 use swarm_manager_core::api::{ApiError, CreateCluster, GetNode, LocalManagerState, NewNode, UpdateNode};
 use swarm_manager_core::first_raft_id;
@@ -408,10 +408,7 @@ pub fn move_stale_state_aside(directory: &Path) -> Result<(), ManagerError> {
         return Ok(());
     }
     let aside = directory.join(STALE_STATE_DIRECTORY);
-    match fs::remove_dir_all(&aside) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
-        _ => {}
-    }
+    ignore_not_found(fs::remove_dir_all(&aside)).map_err(failed)?;
     make_directory(&aside)?;
     for path in stale {
         let name = path.file_name().expect("a name was joined").to_owned();

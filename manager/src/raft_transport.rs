@@ -9,11 +9,12 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddrV4;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use parking_lot::Mutex;
 use swarm_errors::chain;
 use swarm_manager_core::interface::{RaftMember, StateCapture};
 use swarm_model::NodeId;
@@ -164,7 +165,7 @@ impl Peers {
 
     /// Returns the `host:port` of a Raft member, if it is known.
     pub fn address(&self, raft_id: u64) -> Option<String> {
-        self.lock_peers().get(&raft_id).map(|peer| peer.address.address.clone())
+        self.0.peers.lock().get(&raft_id).map(|peer| peer.address.address.clone())
     }
 
     pub fn own_raft_id(&self) -> u64 {
@@ -179,7 +180,7 @@ impl Peers {
     /// Returns the node IDs and addresses of the other managers.
     pub fn other_managers(&self) -> Vec<(NodeId, String)> {
         let own = self.0.introduction.sender_raft_id;
-        let table = self.lock_peers();
+        let table = self.0.peers.lock();
         let others = table.iter().filter(|(id, _)| **id != own);
         others.map(|(_, peer)| (peer.address.node, peer.address.address.clone())).collect()
     }
@@ -191,7 +192,7 @@ impl Peers {
 
     /// Returns a connection to the leader, which is cached for later calls.
     pub async fn connect_to_leader(&self, raft_id: u64) -> Result<Channel, NoLeaderError> {
-        let address = self.lock_peers().get(&raft_id).map(|peer| peer.address.clone());
+        let address = self.0.peers.lock().get(&raft_id).map(|peer| peer.address.clone());
         let address = address.ok_or(NoLeaderError::Unknown(raft_id))?;
         let mut cached = self.0.leader.lock().await;
         if let Some(connection) = cached.as_ref().filter(|connection| connection.address == address) {
@@ -228,10 +229,10 @@ impl Peers {
 
     /// Applies `change` to the stored and announced addresses, then rebuilds the peer table from them.
     fn update_addresses(&self, change: impl FnOnce(&mut AddressSources)) {
-        let mut sources = self.0.address_sources.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sources = self.0.address_sources.lock();
         change(&mut sources);
         let members = &sources.members;
-        let mut table = self.lock_peers();
+        let mut table = self.0.peers.lock();
         // An empty member list means that this manager has just joined, so it keeps every peer that contacted it.
         table.retain(|id, _| members.is_empty() || members.iter().any(|member| member.raft_id == *id));
         for (raft_id, RaftMember { node, address, .. }) in sources.resolve() {
@@ -253,7 +254,7 @@ impl Peers {
 
     /// Returns the new addresses that peers have announced since the last call.
     pub fn take_announced_addresses(&self) -> Vec<String> {
-        let mut sources = self.0.address_sources.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sources = self.0.address_sources.lock();
         std::mem::take(&mut sources.announced).into_values().collect()
     }
 
@@ -271,7 +272,7 @@ impl Peers {
 
     /// Returns the members whose replicated address is out of date, each with its current address.
     pub fn moved_members(&self) -> Vec<(RaftMember, String)> {
-        let members = self.0.address_sources.lock().unwrap_or_else(PoisonError::into_inner).members.clone();
+        let members = self.0.address_sources.lock().members.clone();
         let moved = |member: RaftMember| {
             let current = self.address(member.raft_id)?;
             (current != member.address && is_dialable(&current)).then_some((member, current))
@@ -290,7 +291,7 @@ impl Peers {
     }
 
     fn send(&self, to: u64, message: OutgoingRaftMessage) {
-        let mut table = self.lock_peers();
+        let mut table = self.0.peers.lock();
         let Some(peer) = table.get_mut(&to) else { return };
         let queue = peer.queue.get_or_insert_with(|| self.connect(to, peer.address.clone()));
         if queue.try_send(message).is_err() {
@@ -308,7 +309,7 @@ impl Peers {
             }
             let _ = this.0.lost_peers.try_send(raft_id);
             tokio::time::sleep(REDIAL_DELAY).await;
-            if let Some(peer) = this.lock_peers().get_mut(&raft_id)
+            if let Some(peer) = this.0.peers.lock().get_mut(&raft_id)
                 && own
                     .upgrade()
                     .is_some_and(|own| peer.queue.as_ref().is_some_and(|queue| queue.same_channel(&own)))
@@ -381,10 +382,6 @@ impl Peers {
                 let _ = this.0.lost_peers.try_send(raft_id);
             }
         });
-    }
-
-    fn lock_peers(&self) -> MutexGuard<'_, BTreeMap<u64, Peer>> {
-        self.0.peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

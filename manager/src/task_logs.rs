@@ -10,9 +10,10 @@ mod subscription;
 mod tracked;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use swarm_manager_core::api::ApiError;
 use swarm_model::{NodeId, Principal, TaskId};
 use swarm_proto::v1;
@@ -133,7 +134,7 @@ impl LogBroker {
     /// Accepts an agent's stream for log request `id`. Fails if it was sent to another node or the reader is gone.
     pub async fn publish(&self, node: NodeId, id: u64) -> Result<LogPublisher, PublishError> {
         let route = {
-            let mut routes = self.routes();
+            let mut routes = self.0.routes.lock();
             match routes.get(&id) {
                 Some(route) if route.node == node => routes.remove(&id),
                 Some(_) | None => None,
@@ -151,16 +152,12 @@ impl LogBroker {
         events: mpsc::Sender<PublisherEvent>,
     ) -> u64 {
         let id = self.0.next_route_id.fetch_add(1, Ordering::Relaxed);
-        self.routes().insert(id, LogRoute { node, tasks, events });
+        self.0.routes.lock().insert(id, LogRoute { node, tasks, events });
         id
     }
 
     fn close_route(&self, id: u64) {
-        self.routes().remove(&id);
-    }
-
-    fn routes(&self) -> MutexGuard<'_, BTreeMap<u64, LogRoute>> {
-        self.0.routes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.routes.lock().remove(&id);
     }
 }
 

@@ -4,8 +4,9 @@
 //! own sender.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use swarm_image::Digest;
 use swarm_model::{Id, NodeId, Principal};
 use swarm_proto::v1;
@@ -134,13 +135,13 @@ impl TaskStreams {
         let (agent, agent_stream) = oneshot::channel();
         // The ID is unguessable, so knowing it proves that the leader requested the stream from that agent.
         let id = Id::from_u128(rand::random());
-        self.waiting_operators().insert(id, WaitingOperator { request, messages, by, agent });
+        self.0.waiting_operators.lock().insert(id, WaitingOperator { request, messages, by, agent });
         Some((StreamReservation { streams: self.clone(), id, _permit: permits }, agent_stream))
     }
 
     /// Returns the operator that waits for this agent's stream, if any.
     pub fn claim_operator(&self, id: Id, node: NodeId) -> Option<WaitingOperator> {
-        let mut waiting = self.waiting_operators();
+        let mut waiting = self.0.waiting_operators.lock();
         let operator = waiting.remove(&id)?;
         if let Some(What::Build(build)) = &operator.request.what {
             let (names, base_images) = (build.names.clone(), BTreeSet::new());
@@ -156,29 +157,29 @@ impl TaskStreams {
             };
             // The build is inserted while `waiting` is locked, so that a dropped reservation always removes both
             // entries.
-            self.builds().insert(id, running);
+            self.0.builds.lock().insert(id, running);
         }
         if let Some(What::FetchLayers(v1::FetchLayers { image: Some(image), .. })) = &operator.request.what
             && let Ok(digest) = image.digest.parse()
         {
-            self.layer_fetches().insert(id, (node, digest));
+            self.0.layer_fetches.lock().insert(id, (node, digest));
         }
         Some(operator)
     }
 
     /// Returns the image names of a build, or `None` if `node` does not run that build or the operator has left.
     pub fn build_names(&self, id: Id, node: NodeId) -> Option<Vec<String>> {
-        self.builds().get(&id).filter(|build| build.node == node).map(|build| build.names.clone())
+        self.0.builds.lock().get(&id).filter(|build| build.node == node).map(|build| build.names.clone())
     }
 
     /// Returns the operator and the stack of a build.
     pub fn build_owner(&self, id: Id) -> Option<(Principal, String)> {
-        self.builds().get(&id).map(|build| (build.by.clone(), build.stack.clone()))
+        self.0.builds.lock().get(&id).map(|build| (build.by.clone(), build.stack.clone()))
     }
 
     /// Whether `image` is the finished layers of a running build of an operator with the same scope as `by`.
     pub fn is_being_built_by(&self, by: &Principal, image: &v1::ImageRef) -> bool {
-        self.builds().values().any(|build| {
+        self.0.builds.lock().values().any(|build| {
             build.by.scope() == by.scope()
                 && build.names.first() == Some(&image.name)
                 && build.finished_layers.as_ref().is_some_and(|it| it.digest.to_string() == image.digest)
@@ -187,27 +188,27 @@ impl TaskStreams {
 
     /// Pins the layers that the node will not upload, until [`Self::take_pinned_layers`] or the end of the build.
     pub fn pin_layers(&self, id: Id, layers: PinnedLayers) {
-        if let Some(build) = self.builds().get_mut(&id) {
+        if let Some(build) = self.0.builds.lock().get_mut(&id) {
             build.pinned_layers = Some(layers);
         }
     }
 
     pub fn take_pinned_layers(&self, id: Id) -> Option<PinnedLayers> {
-        self.builds().get_mut(&id)?.pinned_layers.take()
+        self.0.builds.lock().get_mut(&id)?.pinned_layers.take()
     }
 
     /// Keeps a build's uploaded layers until newer ones arrive or the build ends. Returns false if it has ended.
     pub fn set_finished_layers(&self, id: Id, image: UnnamedImage) -> bool {
-        self.builds().get_mut(&id).map(|build| build.finished_layers = Some(image)).is_some()
+        self.0.builds.lock().get_mut(&id).map(|build| build.finished_layers = Some(image)).is_some()
     }
 
     pub fn finished_layers(&self, id: Id) -> Option<Digest> {
-        Some(*self.builds().get(&id)?.finished_layers.as_ref()?.digest)
+        Some(*self.0.builds.lock().get(&id)?.finished_layers.as_ref()?.digest)
     }
 
     /// Lets the build's node read `base` during the build. Returns false if the build is over or has too many bases.
     pub fn allow_base_image(&self, id: Id, base: BaseImage, kept: Option<UnnamedImage>) -> bool {
-        match self.builds().get_mut(&id) {
+        match self.0.builds.lock().get_mut(&id) {
             Some(build) if build.base_images.len() < MAX_BASE_IMAGES => {
                 if build.base_images.insert(base) {
                     build.kept_bases.extend(kept);
@@ -221,24 +222,18 @@ impl TaskStreams {
     /// Returns the base images of the node's builds, and the finished layers that it is fetching from other builds.
     pub fn images_readable_by(&self, node: NodeId) -> Vec<BaseImage> {
         let fetched = |(_, digest): &(NodeId, Digest)| BaseImage { digest: Some(*digest), registry: None };
-        let mut bases: Vec<BaseImage> =
-            self.layer_fetches().values().filter(|(fetcher, _)| *fetcher == node).map(fetched).collect();
+        let mut bases: Vec<BaseImage> = self
+            .0
+            .layer_fetches
+            .lock()
+            .values()
+            .filter(|(fetcher, _)| *fetcher == node)
+            .map(fetched)
+            .collect();
         bases.extend(
-            self.builds().values().filter(|it| it.node == node).flat_map(|it| it.base_images.clone()),
+            self.0.builds.lock().values().filter(|it| it.node == node).flat_map(|it| it.base_images.clone()),
         );
         bases
-    }
-
-    fn layer_fetches(&self) -> MutexGuard<'_, BTreeMap<Id, (NodeId, Digest)>> {
-        self.0.layer_fetches.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn builds(&self) -> MutexGuard<'_, BTreeMap<Id, RunningBuild>> {
-        self.0.builds.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn waiting_operators(&self) -> MutexGuard<'_, BTreeMap<Id, WaitingOperator>> {
-        self.0.waiting_operators.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -256,8 +251,8 @@ impl WaitingOperator {
 
 impl Drop for StreamReservation {
     fn drop(&mut self) {
-        self.streams.waiting_operators().remove(&self.id);
-        self.streams.builds().remove(&self.id);
-        self.streams.layer_fetches().remove(&self.id);
+        self.streams.0.waiting_operators.lock().remove(&self.id);
+        self.streams.0.builds.lock().remove(&self.id);
+        self.streams.0.layer_fetches.lock().remove(&self.id);
     }
 }

@@ -13,6 +13,7 @@ use std::time::{Duration, SystemTime};
 use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use swarm_errors::ignore_not_found;
 
 use crate::identity::{IdentityError, NodeIdentity, is_issued_by};
 use crate::token::RootDigest;
@@ -262,10 +263,7 @@ impl std::fmt::Debug for Credentials {
 }
 
 fn write_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
+    ignore_not_found(fs::remove_file(path))?;
     // Create the file with its final mode, so that other users can never read the key.
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
     file.write_all(bytes)?;

@@ -5,6 +5,9 @@
 //! own root. It uses ECDSA P-256 keys, TLS 1.3 and the ring provider.
 #![forbid(unsafe_code)]
 
+#[macro_use]
+mod signatures;
+
 mod accept;
 mod authority;
 mod caller;

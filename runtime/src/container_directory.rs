@@ -23,6 +23,7 @@ use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
+use swarm_errors::{if_found, ignore_not_found};
 
 use crate::atomic_files::{self, Durability};
 use crate::cgroup::Cgroup;
@@ -84,10 +85,7 @@ impl ContainerDir {
     pub fn remove_run_files(&self) -> io::Result<()> {
         self.unmark_synced()?;
         for name in [ProcessRecord::FILE, LaunchRecord::FILE, Exit::FILE, STOP_MARKER, "control"] {
-            match std::fs::remove_file(self.join(name)) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                other => other?,
-            }
+            ignore_not_found(std::fs::remove_file(self.join(name)))?;
         }
         // Remove `work` too: the kernel refuses to reuse it after an overlay was mounted with `volatile`.
         ["work", "rootfs", "empty"].iter().try_for_each(|name| swarm_remove::remove_tree(self.join(name)))
@@ -175,9 +173,10 @@ impl Exit {
 
     /// Reads the exit record. Returns `None` while the container runs, or if no shim recorded its exit.
     pub(crate) fn read(directory: &ContainerDir) -> io::Result<Option<Self>> {
-        let bytes = match atomic_files::read_bounded(&directory.join(Self::FILE), MAX_RECORD_BYTES) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            other => other?,
+        let Some(bytes) =
+            if_found(atomic_files::read_bounded(&directory.join(Self::FILE), MAX_RECORD_BYTES))?
+        else {
+            return Ok(None);
         };
         let record: ExitRecord = serde_json::from_slice(&bytes)?;
         let finished_at: Timestamp =

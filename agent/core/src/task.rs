@@ -136,7 +136,11 @@ pub(crate) struct TaskEntry {
 
 impl TaskEntry {
     pub fn new(assignment: Arc<Assignment>, now: Timestamp) -> Self {
-        Self::from_record(&TaskRecord::new(assignment), status(TaskState::Accepted, now), TaskPhase::New)
+        Self::from_record(
+            &TaskRecord::new(assignment),
+            TaskStatus::new(TaskState::Accepted, now),
+            TaskPhase::New,
+        )
     }
 
     pub fn from_record(record: &TaskRecord, status: TaskStatus, phase: TaskPhase) -> Self {
@@ -244,26 +248,6 @@ impl TaskEntry {
     }
 }
 
-pub(crate) fn status(state: TaskState, at: Timestamp) -> TaskStatus {
-    TaskStatus {
-        state,
-        at,
-        message: String::new(),
-        error: String::new(),
-        exit_code: None,
-        oom_killed: false,
-        pid: None,
-        health: None,
-        run_duration: None,
-        denied_registry: None,
-        is_unstartable: false,
-        ports: None,
-        is_paused: false,
-        settings_version: 0,
-        restarts: None,
-    }
-}
-
 pub(crate) fn error_status(state: TaskState, at: Timestamp, error: String) -> TaskStatus {
-    TaskStatus { error, ..status(state, at) }
+    TaskStatus { error, ..TaskStatus::new(state, at) }
 }

@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use swarm_errors::ignore_not_found;
 use swarm_model::{LogDriver, LogOrigin};
 use swarm_runtime::logs::{Batch, Cursor};
 
@@ -75,11 +76,8 @@ impl Backlog {
 
     pub fn preserve_logs(&self) -> io::Result<()> {
         let (mut logs, preserved) = (self.log_directory.lock(), self.directory.join(LOGS_DIRECTORY));
-        match fs::rename(std::mem::replace(&mut *logs, preserved.clone()), preserved) {
-            // The container wrote nothing.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            other => other,
-        }
+        // The directory is missing if the container wrote nothing.
+        ignore_not_found(fs::rename(std::mem::replace(&mut *logs, preserved.clone()), preserved))
     }
 
     pub fn size_bytes(&self) -> io::Result<u64> {

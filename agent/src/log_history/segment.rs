@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
+use swarm_errors::ignore_not_found;
 use swarm_model::TaskId;
 
 use super::live_file::Format;
@@ -208,8 +209,5 @@ fn create_directory(path: &Path) -> io::Result<()> {
 
 /// Lists a directory. A missing directory is empty.
 fn entries(directory: &Path) -> io::Result<Vec<DirEntry>> {
-    match fs::read_dir(directory).and_then(Iterator::collect) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        listed => listed,
-    }
+    ignore_not_found(fs::read_dir(directory).and_then(Iterator::collect))
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read};
 
+use swarm_errors::if_found;
 use swarm_runtime::logs::{LogEntry, ShownPreviews};
 
 use super::live_file::{Format, LiveFile, routed_service};
@@ -56,11 +57,8 @@ impl Part<'_> {
                 if let Some(lines) = preloader.take(segment) {
                     return blocks::for_each(lines.get(offset as usize..).unwrap_or_default(), visit);
                 }
-                let file = match File::open(&segment.path) {
-                    // The segment was evicted during the search.
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-                    file => file?,
-                };
+                // The segment may have been evicted during the search.
+                let Some(file) = if_found(File::open(&segment.path))? else { return Ok(()) };
                 let is_large = file.metadata()?.len() >= READ_AHEAD_MIN_BYTES;
                 let mut lines = zstd::Decoder::new(file)?;
                 io::copy(&mut lines.by_ref().take(offset), &mut io::sink())?;

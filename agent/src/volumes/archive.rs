@@ -18,6 +18,7 @@ use rustix::fs::{
     Dir, Mode, OFlags, ResolveFlags, Timespec, Timestamps, UTIME_OMIT, fstatvfs, futimens, openat, openat2,
     readlinkat,
 };
+use swarm_errors::ignore_not_found;
 use tar::{Archive, Builder, Entry, EntryType, Header};
 
 use super::xattrs::{self, Attributes, XattrExtractor};
@@ -70,11 +71,8 @@ impl<W: Write> Packer<W> {
             let is_trash = file_name.to_bytes().starts_with(swarm_volume::TRASH_PREFIX.as_bytes());
             if file_name != c"." && file_name != c".." && !is_trash {
                 let name = name.join(OsStr::from_bytes(file_name.to_bytes()));
-                match self.add_entry(directory, file_name, &name, depth) {
-                    // The file was deleted after the directory was listed.
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                    other => other?,
-                }
+                // The file may have been deleted after the directory was listed.
+                ignore_not_found(self.add_entry(directory, file_name, &name, depth))?;
             }
         }
         Ok(())

@@ -9,6 +9,7 @@ use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2, syncfs};
+use swarm_errors::if_found;
 use swarm_volume::TRASH_PREFIX;
 
 use super::xattrs;
@@ -48,10 +49,7 @@ impl Directory {
     }
 
     pub fn has(&self, name: impl AsRef<OsStr>) -> io::Result<bool> {
-        match self.join(name).symlink_metadata() {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-            found => found.map(|_| true),
-        }
+        Ok(if_found(self.join(name).symlink_metadata())?.is_some())
     }
 
     /// Returns the names of the entries that are data, which the trash and an empty `lost+found` are not.

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
+use swarm_errors::ignore_not_found;
 use tokio::sync::Notify;
 
 use super::trash::Trash;
@@ -64,10 +65,8 @@ impl VolumeStore {
         }
         let seconds = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
         self.forget_identity(name)?;
-        match fs::rename(path, self.directory.join(format!("{name}.aside-{seconds}"))) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => self.forget_identity(name),
-        }
+        ignore_not_found(fs::rename(path, self.directory.join(format!("{name}.aside-{seconds}"))))?;
+        self.forget_identity(name)
     }
 
     pub fn notify_changed(&self) {
@@ -151,10 +150,7 @@ impl VolumeStore {
     /// Deletes the volume's record when its directory is replaced or removed. Operators can do the same by hand.
     pub fn forget_identity(&self, name: &str) -> io::Result<()> {
         self.notify_changed();
-        match fs::remove_file(self.record_path(name)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed,
-        }
+        ignore_not_found(fs::remove_file(self.record_path(name)))
     }
 
     /// Records the identity of each non-empty volume that has no record yet. Blocks on file operations.

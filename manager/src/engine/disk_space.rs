@@ -4,9 +4,9 @@
 //! so the Raft log and the checkpoints preallocate their next segments. No restart is needed once space is freed.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use swarm_manager_core::api::ApiError;
 use tracing::{info, warn};
 
@@ -52,7 +52,7 @@ impl DiskSpaceMonitor {
 
     /// Fails with a message for the operator if there is too little space for new data.
     pub fn check(&self) -> Result<(), ApiError> {
-        let mut reading = self.reading.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reading = self.reading.lock();
         if reading.measured_at.is_none_or(|at| at.elapsed() >= REFRESH_INTERVAL) {
             self.refresh(&mut reading);
         }

@@ -1,10 +1,11 @@
 //! The threads that write the Raft log and the checkpoints. Acknowledgements wait only for the log's thread.
 
 use std::sync::mpsc::RecvTimeoutError;
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use swarm_manager_core::interface::{CheckpointState, Event, PendingCheckpoint, Persist};
 use tokio::sync::watch;
 use tracing::error;
@@ -94,7 +95,7 @@ impl DiskWriters {
 
     /// Whether the current log write has exceeded [`HUNG_WRITE_THRESHOLD`].
     pub fn is_hung(&self) -> bool {
-        let since = *self.write_started_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let since = *self.write_started_at.lock();
         since.is_some_and(|since| since.elapsed() >= HUNG_WRITE_THRESHOLD)
     }
 
@@ -152,7 +153,7 @@ pub(super) struct LogWriter {
 
 impl LogWriter {
     fn run(mut self, work: &mpsc::Receiver<LogWork>, failure: &FailureReporter, write_start: &WriteStart) {
-        let set_write_start = |since| *write_start.lock().unwrap_or_else(PoisonError::into_inner) = since;
+        let set_write_start = |since| *write_start.lock() = since;
         super::core_thread::raise_thread_priority();
         let mut idle_timeout = PREALLOCATE_AFTER_IDLE;
         loop {

@@ -1,10 +1,11 @@
 //! Routes messages to the agents' open sessions. An agent whose queue is full is disconnected.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use swarm_manager_core::api::ApiError;
 use swarm_manager_core::interface::{CloseReason, Event, SessionId};
 use swarm_model::{AgentMessage, ManagerMessage, NodeId};
@@ -60,12 +61,12 @@ impl Sessions {
     pub fn open(&self, node: Option<NodeId>, engine: Engine) -> AgentSession {
         let id = SessionId(self.0.last_id.fetch_add(1, Ordering::Relaxed) + 1);
         let (outgoing, messages) = mpsc::channel(MAX_QUEUED_MESSAGES);
-        self.table().insert(id, (node, outgoing));
+        self.0.open_sessions.lock().insert(id, (node, outgoing));
         AgentSession { id, engine, messages }
     }
 
     pub fn send_message(&self, session: SessionId, message: ManagerMessage) {
-        let mut table = self.table();
+        let mut table = self.0.open_sessions.lock();
         if let Some((_, outgoing)) = table.get(&session)
             && outgoing.try_send(Ok(message)).is_err()
         {
@@ -75,38 +76,40 @@ impl Sessions {
 
     pub fn try_send_to_node(&self, node: NodeId, message: ManagerMessage) -> bool {
         // A superseded session may linger briefly. The newest session has the highest ID.
-        let session =
-            self.table().iter().filter(|(_, (other, _))| *other == Some(node)).map(|(id, _)| *id).max();
+        let session = self
+            .0
+            .open_sessions
+            .lock()
+            .iter()
+            .filter(|(_, (other, _))| *other == Some(node))
+            .map(|(id, _)| *id)
+            .max();
         let Some(session) = session else { return false };
         self.send_message(session, message);
-        self.table().contains_key(&session)
+        self.0.open_sessions.lock().contains_key(&session)
     }
 
     pub fn record_election(&self) {
-        *self.0.leader_since.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        *self.0.leader_since.lock() = Some(Instant::now());
     }
 
     /// Whether an agent without a session may still be connecting, because this manager has only just become leader.
     pub fn awaits_agents(&self) -> bool {
-        let since = *self.0.leader_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let since = *self.0.leader_since.lock();
         since.is_some_and(|since| since.elapsed() < AGENT_RECONNECT_WINDOW)
     }
 
     pub fn close(&self, session: SessionId, reason: CloseReason) {
-        if let Some((_, outgoing)) = self.table().remove(&session) {
+        if let Some((_, outgoing)) = self.0.open_sessions.lock().remove(&session) {
             let _ = outgoing.try_send(Err(reason));
         }
     }
 
     pub fn unregister(&self, session: SessionId) {
-        self.table().remove(&session);
+        self.0.open_sessions.lock().remove(&session);
     }
 
     pub fn clear(&self) {
-        self.table().clear();
-    }
-
-    fn table(&self) -> std::sync::MutexGuard<'_, HashMap<SessionId, (Option<NodeId>, SessionSender)>> {
-        self.0.open_sessions.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.open_sessions.lock().clear();
     }
 }

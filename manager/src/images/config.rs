@@ -1,6 +1,6 @@
 //! Reads the configuration of a resolved image, from the cluster's store or from its registry.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_image::{ContentStore, Descriptor, ImageConfig, ImageManifest};
@@ -25,7 +25,7 @@ impl Images {
     /// Like [`Self::declared_volumes`], but returns the whole configuration. Oversized lists are truncated.
     pub async fn config(&self, image: &ImageRef) -> Result<Option<Arc<ImageConfig>>, ImageError> {
         let Some(digest) = &image.digest else { return Ok(None) };
-        let cache = || self.0.config_cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let cache = || self.0.config_cache.lock();
         if let Some(config) = cache().get(digest) {
             return Ok(Some(Arc::clone(config)));
         }

@@ -3,7 +3,7 @@
 //! Credentials are verified before they are stored. Nodes then request them for every pull.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use swarm_image::{Credentials, Reference, Registry, RegistryConfig, RegistryError, registry_domain};
 use swarm_manager_core::api::{CreateFile, ListFiles, RemoveFile, UpdateFile};
@@ -50,7 +50,7 @@ impl Images {
     pub(super) async fn registry_client(&self) -> Result<Registry, ImageError> {
         let access: BTreeMap<String, RegistryConfig> =
             self.registries().await?.into_iter().map(|(name, known)| (name, known.access)).collect();
-        let mut client = self.0.registry.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut client = self.0.registry.lock();
         if client.0 != access {
             *client = (access.clone(), Registry::new(self.0.options.with_overrides(access)));
         }

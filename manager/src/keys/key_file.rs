@@ -12,6 +12,7 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
+use swarm_errors::ignore_not_found;
 use tokio::sync::watch;
 use zeroize::Zeroizing;
 
@@ -237,10 +238,7 @@ fn read(path: &Path) -> Result<KeyFileContent, KeyError> {
 
 fn replace_file(path: &Path, text: &[u8]) -> io::Result<()> {
     let new = path.with_extension("new");
-    match fs::remove_file(&new) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
+    ignore_not_found(fs::remove_file(&new))?;
     // The file is created with its final mode, so that other users can never read it.
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
     file.write_all(text)?;

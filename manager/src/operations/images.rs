@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::io::Read;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use swarm_image::{Credentials, Digest, Progress, Reference};
 use swarm_model::{Image, Principal};
 use swarm_proto::v1;
@@ -149,7 +150,7 @@ struct BlobTotals {
 
 impl<T> ProgressMeter<T> {
     fn report(&self, progress: &Progress) {
-        let mut done = self.totals.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut done = self.totals.lock();
         let must_report = match progress {
             Progress::Started(blobs) => {
                 // A retry reports its missing blobs again, so sizes are keyed by digest to count each blob once.

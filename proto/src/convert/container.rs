@@ -5,6 +5,7 @@ use swarm_model as model;
 use super::field::{or, read};
 use super::{ConvertError, WireField, required};
 use crate::v1 as wire;
+use crate::v1::mount::{Kind, Nfs, Tmpfs};
 
 // `build.rs` generates the list of `ContainerSpec` fields. Only fields with a special rule are named here.
 include!(concat!(env!("OUT_DIR"), "/container_spec.rs"));
@@ -65,15 +66,11 @@ impl TryFrom<wire::Mount> for model::Mount {
         let flags = model::BindFlags { no_exec: bind_no_exec, no_symfollow: bind_no_symfollow };
         let (no_copy, subpath) = (volume_no_copy, volume_subpath);
         let kind = match required("mount type", kind)? {
-            wire::mount::Kind::BindSource(source) => {
-                model::MountKind::Bind { source, create: bind_create, flags }
-            }
-            wire::mount::Kind::VolumeName(name) if name.is_empty() => model::MountKind::Anonymous { no_copy },
-            wire::mount::Kind::VolumeName(name) => model::MountKind::Volume { name, no_copy, subpath },
-            wire::mount::Kind::Nfs(wire::mount::Nfs { source, options }) => {
-                model::MountKind::Nfs { source, options }
-            }
-            wire::mount::Kind::Tmpfs(wire::mount::Tmpfs { size_bytes, mode, exec, uid, gid }) => {
+            Kind::BindSource(source) => model::MountKind::Bind { source, create: bind_create, flags },
+            Kind::VolumeName(name) if name.is_empty() => model::MountKind::Anonymous { no_copy },
+            Kind::VolumeName(name) => model::MountKind::Volume { name, no_copy, subpath },
+            Kind::Nfs(Nfs { source, options }) => model::MountKind::Nfs { source, options },
+            Kind::Tmpfs(Tmpfs { size_bytes, mode, exec, uid, gid }) => {
                 model::MountKind::Tmpfs { size_bytes: read(size_bytes)?, mode, exec, uid, gid }
             }
         };
@@ -83,45 +80,23 @@ impl TryFrom<wire::Mount> for model::Mount {
 
 impl From<&model::Mount> for wire::Mount {
     fn from(mount: &model::Mount) -> Self {
-        let (mut volume_no_copy, mut volume_subpath) = (false, String::new());
-        let (mut bind_create, mut flags) = (false, model::BindFlags::default());
-        let kind = match &mount.kind {
-            model::MountKind::Bind { source, create, flags: own } => {
-                (bind_create, flags) = (*create, *own);
-                wire::mount::Kind::BindSource(source.clone())
+        let model::Mount { kind, target, read_only } = mount.clone();
+        let new = |kind| Self { target, read_only, kind: Some(kind), ..Self::default() };
+        match kind {
+            model::MountKind::Bind { source, create: bind_create, flags } => {
+                let model::BindFlags { no_exec: bind_no_exec, no_symfollow: bind_no_symfollow } = flags;
+                Self { bind_create, bind_no_exec, bind_no_symfollow, ..new(Kind::BindSource(source)) }
             }
             model::MountKind::Volume { name, no_copy, subpath } => {
-                (volume_no_copy, volume_subpath) = (*no_copy, subpath.clone());
-                wire::mount::Kind::VolumeName(name.clone())
+                Self { volume_no_copy: no_copy, volume_subpath: subpath, ..new(Kind::VolumeName(name)) }
             }
             model::MountKind::Anonymous { no_copy } => {
-                volume_no_copy = *no_copy;
-                wire::mount::Kind::VolumeName(String::new())
+                Self { volume_no_copy: no_copy, ..new(Kind::VolumeName(String::new())) }
             }
-            model::MountKind::Nfs { source, options } => {
-                wire::mount::Kind::Nfs(wire::mount::Nfs { source: source.clone(), options: options.clone() })
+            model::MountKind::Nfs { source, options } => new(Kind::Nfs(Nfs { source, options })),
+            model::MountKind::Tmpfs { size_bytes, mode, exec, uid, gid } => {
+                new(Kind::Tmpfs(Tmpfs { size_bytes: size_bytes.to_wire(), mode, exec, uid, gid }))
             }
-            &model::MountKind::Tmpfs { size_bytes, mode, exec, uid, gid } => {
-                wire::mount::Kind::Tmpfs(wire::mount::Tmpfs {
-                    size_bytes: size_bytes.to_wire(),
-                    mode,
-                    exec,
-                    uid,
-                    gid,
-                })
-            }
-        };
-        let (target, read_only) = (mount.target.clone(), mount.read_only);
-        let model::BindFlags { no_exec: bind_no_exec, no_symfollow: bind_no_symfollow } = flags;
-        Self {
-            target,
-            read_only,
-            volume_no_copy,
-            volume_subpath,
-            bind_create,
-            bind_no_exec,
-            bind_no_symfollow,
-            kind: Some(kind),
         }
     }
 }

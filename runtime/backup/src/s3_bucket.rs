@@ -12,6 +12,7 @@ use bytes::Bytes;
 use jiff::Timestamp;
 use reqwest::{Client, Url};
 use rusty_s3::{Method, UrlStyle};
+use swarm_errors::ignore_not_found;
 use tokio::runtime::{Builder, Runtime};
 
 use self::download::Download;
@@ -147,6 +148,6 @@ impl Store for Bucket {
 
     fn remove(&self, file: &str) -> io::Result<()> {
         let request = self.signed_request(Method::Delete, &self.url(file), &[], Bytes::new());
-        request::ignore_not_found(self.runtime.block_on(request.send(|_, _| Ok(()))))
+        ignore_not_found(self.runtime.block_on(request.send(|_, _| Ok(()))))
     }
 }

@@ -1,6 +1,7 @@
-//! Formats an error and its causes for messages.
+//! Formats an error and its causes for messages, and tolerates missing files.
 
 use std::error::Error;
+use std::io;
 
 /// Formats the error and its causes on one line, outermost first.
 ///
@@ -15,6 +16,19 @@ pub fn chain(error: &dyn Error) -> String {
 /// Returns the innermost cause, or the error itself if it has no cause.
 pub fn root_cause<'a>(error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
     error.source().map_or(error, root_cause)
+}
+
+/// Returns `None` if the file does not exist.
+pub fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+/// Treats a missing file as success, with an empty result.
+pub fn ignore_not_found<T: Default>(result: io::Result<T>) -> io::Result<T> {
+    if_found(result).map(Option::unwrap_or_default)
 }
 
 #[cfg(test)]

@@ -77,7 +77,7 @@ pub enum ImportError {
     },
     #[error("cannot read the archive")]
     Tar {
-        #[source]
+        #[from]
         source: TarError,
     },
     #[error(
@@ -122,12 +122,12 @@ pub enum ImportError {
     /// A manifest, index or configuration is invalid, or a blob is missing.
     #[error("an image in the archive is not usable")]
     Image {
-        #[source]
+        #[from]
         source: ManifestError,
     },
     #[error("cannot write the archive's images to the image store")]
     Store {
-        #[source]
+        #[from]
         source: StoreError,
     },
 }
@@ -135,24 +135,6 @@ pub enum ImportError {
 impl ImportError {
     fn member(file: &str, problem: impl Into<String>) -> Self {
         Self::InvalidMember { file: crate::digest::truncate_for_error(file), problem: problem.into() }
-    }
-}
-
-impl From<ManifestError> for ImportError {
-    fn from(source: ManifestError) -> Self {
-        Self::Image { source }
-    }
-}
-
-impl From<StoreError> for ImportError {
-    fn from(source: StoreError) -> Self {
-        Self::Store { source }
-    }
-}
-
-impl From<TarError> for ImportError {
-    fn from(source: TarError) -> Self {
-        Self::Tar { source }
     }
 }
 

@@ -22,6 +22,7 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use rustix::fs::FlockOperation;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use swarm_errors::ignore_not_found;
 
 use crate::disk_space::FreeSpaceGuard;
 use crate::manifest::Layer;
@@ -203,10 +204,7 @@ impl LayerStore {
         let mut lists = Vec::new();
         for name in directories.iter().filter_map(|directory| Self::layer_digest(directory)) {
             let metadata = self.metadata_path(IMPLICIT_PARENTS_DIR, &name);
-            lists.push(match fs::read(&metadata) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-                list => list.map_err(StoreError::io("read", &metadata))?,
-            });
+            lists.push(ignore_not_found(fs::read(&metadata)).map_err(StoreError::io("read", &metadata))?);
         }
         let layers: Vec<_> =
             directories.iter().zip(&lists).map(|(root, list)| ListedLayer::new(root, list)).collect();

@@ -24,6 +24,7 @@ pub use blob_writer::{BlobWriter, StagedBlob};
 pub use ingest::{IngestError, IngestOutcome};
 pub use partial_blobs::ChunkedBlob;
 use partial_blobs::PartialBlobs;
+use swarm_errors::ignore_not_found;
 
 /// The largest blob that is accepted: 32 GiB, twice the largest layers that public machine-learning images have.
 pub const MAX_BLOB_BYTES: u64 = 32 << 30;
@@ -103,10 +104,7 @@ impl ContentStore {
     /// Removes a blob if it exists. Readers that have it open can keep reading.
     pub fn remove(&self, digest: &Digest) -> Result<(), StoreError> {
         [self.frames_path(digest), self.path(digest)].iter().try_for_each(|path| {
-            match fs::remove_file(path) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-                other => other.map_err(StoreError::io("remove", path)),
-            }
+            ignore_not_found(fs::remove_file(path)).map_err(StoreError::io("remove", path))
         })
     }
 

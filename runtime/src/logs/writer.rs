@@ -8,6 +8,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::PathBuf;
 
 use jiff::Timestamp;
+use swarm_errors::ignore_not_found;
 
 use super::format::LinePrefix;
 use super::{ENTRY_LIMIT_BYTES, Stream, file_path, unfinished};
@@ -174,10 +175,7 @@ impl Writer {
         }
         for age in (0..oldest).rev() {
             let (from, to) = (file_path(&self.directory, age), file_path(&self.directory, age + 1));
-            match fs::rename(from, to) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                other => other?,
-            }
+            ignore_not_found(fs::rename(from, to))?;
         }
         self.size_bytes = 0;
         Ok(())

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use clap::ValueEnum;
 use swarm_compose::text_file;
+use swarm_errors::if_found;
 use swarm_pki::OperatorCredentials;
 
 use super::{ContextEntry, LOCAL_CONTEXT, RemoteContext, Target, parse_socket_url};
@@ -37,10 +38,7 @@ impl ContextStore {
 
     /// Returns the sorted names of all contexts.
     pub fn names(&self) -> Result<Vec<String>> {
-        let entries = match fs::read_dir(self.0.join("contexts")) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            entries => entries?,
-        };
+        let Some(entries) = if_found(fs::read_dir(self.0.join("contexts")))? else { return Ok(Vec::new()) };
         let names = entries.filter_map(|entry| {
             let name = entry.ok()?.file_name().into_string().ok()?;
             Some(name.strip_suffix(".json")?.to_owned())

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use swarm_archive::{Inclusion, Listing};
 use swarm_build::Ignore;
 use swarm_compose::text_file;
+use swarm_errors::if_found;
 use tempfile::TempDir;
 
 use super::git;
@@ -133,9 +134,10 @@ fn read_dockerignore(directory: &Path) -> Result<Ignore> {
 }
 
 fn read_ignore_file(path: &Path) -> Result<Option<Ignore>> {
-    let file = match std::fs::File::open(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        file => file.map_err(|error| Failure::unreadable(path.display(), error))?,
+    let Some(file) =
+        if_found(std::fs::File::open(path)).map_err(|error| Failure::unreadable(path.display(), error))?
+    else {
+        return Ok(None);
     };
     let text =
         text_file::read(file, MAX_TEXT_BYTES).map_err(|error| Failure::unreadable(path.display(), error))?;

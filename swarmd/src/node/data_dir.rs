@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
+use swarm_errors::ignore_not_found;
 use swarm_manager::keys::{Keyring, OpenedKeyFile};
 use swarm_model::{FORMER_MANAGER_PORT, Machine, NodeRole};
 use swarm_pki::{Credentials, NodeIdentity};
@@ -262,13 +263,6 @@ impl DataDir {
     pub(super) fn delete_manager_state(&self) -> anyhow::Result<()> {
         let path = self.manager_dir();
         remove_tree(&path).with_context(|| format!("cannot remove {}", path.display()))
-    }
-}
-
-fn ignore_not_found(removed: std::io::Result<()>) -> std::io::Result<()> {
-    match removed {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        other => other,
     }
 }
 

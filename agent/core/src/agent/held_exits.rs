@@ -13,7 +13,7 @@ use super::restart::RESTART_RETRY_INTERVAL;
 use crate::exit_status::status_from_exit;
 use crate::interface::{Effect, Exit, TaskRecord};
 use crate::restarts::{ExitedRun, RestartHistory, restarts_without_manager};
-use crate::task::{TaskEntry, TaskPhase, status};
+use crate::task::{TaskEntry, TaskPhase};
 use crate::timers::Timer;
 
 /// The shortest restart delay. A leader election normally takes less time.
@@ -44,7 +44,8 @@ impl AgentCore {
         if !is_service || assignment.keeps_data || record.stopping_since.is_some() {
             return false;
         }
-        let entry = TaskEntry::from_record(record, status(TaskState::Starting, now), TaskPhase::Running);
+        let entry =
+            TaskEntry::from_record(record, TaskStatus::new(TaskState::Starting, now), TaskPhase::Running);
         self.tasks.insert(assignment.task, entry);
         let is_held = self.hold_exit_with_delay(now, assignment.task, exit, MIN_DELAY_AFTER_START);
         if !is_held {
@@ -78,8 +79,11 @@ impl AgentCore {
         entry.phase = TaskPhase::Exited;
         // Reports `Starting`, so that a new leader does not count the task as running. The current leader ignores it.
         let restart_status = entry.restarts.status();
-        entry.status =
-            TaskStatus { run_duration, restarts: restart_status, ..status(TaskState::Starting, now) };
+        entry.status = TaskStatus {
+            run_duration,
+            restarts: restart_status,
+            ..TaskStatus::new(TaskState::Starting, now)
+        };
         self.status_outbox.enqueue(task, entry.status.clone(), false);
         self.held_exits.insert(task, HeldExit { final_status, restarts });
         self.cancel_checks(task);

@@ -9,7 +9,7 @@ use swarm_model::{HealthState, TaskId, TaskState, TaskStatus, Timestamp};
 use super::AgentCore;
 use crate::interface::Operation;
 use crate::port_watch::{LISTEN_GRACE_PERIOD, Listeners, ScanContext, StartupStage};
-use crate::task::{TaskPhase, status};
+use crate::task::TaskPhase;
 use crate::timers::Timer;
 
 impl AgentCore {
@@ -65,6 +65,9 @@ impl AgentCore {
         }
         let health = entry.readiness.as_ref().and_then(|readiness| readiness.health());
         let (pid, ports) = (entry.status.pid, Some(entry.ports.status().clone()));
-        self.advance_status(task, TaskStatus { pid, health, ports, ..status(TaskState::Running, now) });
+        self.advance_status(
+            task,
+            TaskStatus { pid, health, ports, ..TaskStatus::new(TaskState::Running, now) },
+        );
     }
 }

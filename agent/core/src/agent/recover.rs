@@ -13,7 +13,7 @@ use crate::interface::{Exit, FoundContainer, Operation, RecoveredState, TaskReco
 use crate::port_watch::StartupStage;
 use crate::readiness::Readiness;
 use crate::restarts::may_restart;
-use crate::task::{TaskEntry, TaskPhase, error_status, status};
+use crate::task::{TaskEntry, TaskPhase, error_status};
 use crate::timers::Timer;
 
 /// The shortest restart delay after the agent starts. A manager may report in that time that the task was replaced.
@@ -66,7 +66,8 @@ impl AgentCore {
             None => return false,
         };
         let phase = if record.stopping_since.is_some() { TaskPhase::Stopping } else { TaskPhase::Running };
-        self.tasks.insert(task, TaskEntry::from_record(record, status(TaskState::Starting, now), phase));
+        self.tasks
+            .insert(task, TaskEntry::from_record(record, TaskStatus::new(TaskState::Starting, now), phase));
         let delay = record.assignment.spec.restart.delay.max(FIRST_CONTACT_DELAY);
         match new_exit {
             Some(exit) => {
@@ -144,7 +145,7 @@ impl AgentCore {
 }
 
 fn running_status(pid: u32, since: Timestamp) -> TaskStatus {
-    TaskStatus { pid: Some(pid), ..status(TaskState::Running, since) }
+    TaskStatus { pid: Some(pid), ..TaskStatus::new(TaskState::Running, since) }
 }
 
 /// Returns the status that a running container had when the earlier agent process exited.
@@ -154,13 +155,13 @@ fn recovered_status(readiness: &Readiness, pid: u32, since: Timestamp) -> TaskSt
         None => (TaskState::Starting, since),
     };
     let (health, message) = (readiness.health(), readiness.message());
-    TaskStatus { pid: Some(pid), health, message, ..status(state, at) }
+    TaskStatus { pid: Some(pid), health, message, ..TaskStatus::new(state, at) }
 }
 
 /// Returns the status of a task that a reboot killed. The managers do not count a shutdown as an update failure.
 fn reboot_status(stop_requested: bool, now: Timestamp) -> TaskStatus {
     let error = if stop_requested { String::new() } else { "the host was rebooted".to_owned() };
-    TaskStatus { error, ..status(TaskState::Shutdown, now) }
+    TaskStatus { error, ..TaskStatus::new(TaskState::Shutdown, now) }
 }
 
 fn has_completed(assignment: &Assignment, found: Option<&FoundContainer>) -> bool {

@@ -10,7 +10,7 @@ use super::AgentCore;
 use crate::interface::Exit;
 use crate::readiness::ProbeKind;
 use crate::restarts::{ExitedRun, restarts_without_manager};
-use crate::task::{TaskEntry, TaskPhase, status};
+use crate::task::{TaskEntry, TaskPhase};
 use crate::timers::Timer;
 
 /// The interval at which a due restart is retried while it cannot start.
@@ -81,8 +81,12 @@ impl AgentCore {
             Some(code) => format!("restarting after exit code {code}"),
             None => "restarting".to_owned(),
         };
-        entry.status =
-            TaskStatus { message, run_duration, restarts: Some(last), ..status(TaskState::Starting, now) };
+        entry.status = TaskStatus {
+            message,
+            run_duration,
+            restarts: Some(last),
+            ..TaskStatus::new(TaskState::Starting, now)
+        };
         entry.phase = TaskPhase::RestartDelayed;
         (entry.readiness, entry.stopping_since, entry.started_at) = (None, None, None);
         entry.prepare_failures = 0;

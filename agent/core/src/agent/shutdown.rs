@@ -6,7 +6,7 @@ use std::time::Duration;
 use swarm_model::{DesiredState, ShutdownNotice, ShutdownResponse, TaskState, TaskStatus, Timestamp};
 
 use super::AgentCore;
-use crate::task::{TaskEntry, status};
+use crate::task::TaskEntry;
 use crate::timers::Timer;
 
 /// How long to wait for the managers to acknowledge an agent restart. An unannounced restart may take 30 s.
@@ -127,7 +127,7 @@ impl AgentCore {
             Some(PendingShutdown { notice: ShutdownNotice::Leave, .. }) => "the node left the cluster",
             Some(PendingShutdown { notice: ShutdownNotice::Restart, .. }) | None => "",
         };
-        TaskStatus { error: reason.to_owned(), ..status(TaskState::Shutdown, at) }
+        TaskStatus { error: reason.to_owned(), ..TaskStatus::new(TaskState::Shutdown, at) }
     }
 
     /// Marks the shutdown as complete once all tasks have stopped. Called at the end of each batch.

@@ -10,7 +10,7 @@ use crate::exit_status::status_from_exit;
 use crate::interface::{Exit, Operation, PrepareFailure, StartFailure, TaskRecord};
 use crate::readiness::{Check, Readiness};
 use crate::restarts::may_restart;
-use crate::task::{NextStep, TaskEntry, TaskPhase, error_status, next_step, status};
+use crate::task::{NextStep, TaskEntry, TaskPhase, error_status, next_step};
 use crate::timers::Timer;
 
 /// The number of retries of a failed preparation, and the first retry delay, which then doubles. The total of about 15
@@ -106,7 +106,7 @@ impl AgentCore {
         let Some(entry) = self.tasks.get_mut(&task) else {
             // The task never reached this node, but the manager waits for confirmation that it is not running.
             if !self.removals.contains_key(&task) {
-                self.status_outbox.enqueue(task, status(TaskState::Shutdown, now), true);
+                self.status_outbox.enqueue(task, TaskStatus::new(TaskState::Shutdown, now), true);
             }
             return;
         };
@@ -280,7 +280,7 @@ impl AgentCore {
             {
                 self.prepare_queue.mark_started();
                 self.operations.push(Operation::Prepare(assignment));
-                self.advance_status(task, status(TaskState::Preparing, now));
+                self.advance_status(task, TaskStatus::new(TaskState::Preparing, now));
             }
         }
         while let Some(task) = self.start_queue.dequeue() {
@@ -313,7 +313,7 @@ impl AgentCore {
                         entry.status.settings_version = assignment.settings_version;
                     });
                     self.operations.push(Operation::Start(assignment, files));
-                    self.advance_status(task, status(TaskState::Starting, now));
+                    self.advance_status(task, TaskStatus::new(TaskState::Starting, now));
                 }
                 Err(FileKey { kind, name, .. }) => {
                     self.block_start(task, format!("waiting for a manager to send {kind} {name}"));
@@ -352,7 +352,7 @@ impl AgentCore {
                     // Store the record before the container starts: the next agent process may have to run the checks.
                     self.unsaved_tasks.insert(task);
                 }
-                self.advance_status(task, status(TaskState::Ready, now));
+                self.advance_status(task, TaskStatus::new(TaskState::Ready, now));
             }
             (TaskPhase::Preparing, Err(PrepareFailure::Transient(error)))
                 if entry.prepare_failures < PREPARE_RETRIES =>
@@ -472,7 +472,7 @@ impl AgentCore {
                 if self.removals.remove(&task).is_some_and(|removal| removal.record.is_none()) {
                     // The container had no task record, and the managers wait for confirmation that it is no longer
                     // running.
-                    self.status_outbox.enqueue(task, status(TaskState::Shutdown, now), true);
+                    self.status_outbox.enqueue(task, TaskStatus::new(TaskState::Shutdown, now), true);
                 }
                 self.records_to_delete.insert(task);
             }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use swarm_errors::{if_found, ignore_not_found};
 
 use crate::{DevError, netns};
 
@@ -50,18 +51,14 @@ pub fn remove(name: &str) -> Result<(), DevError> {
         Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => {}
         Err(errno) => return Err(failed(errno.into())),
     }
-    match fs::remove_file(path(name)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        outcome => outcome.map_err(failed),
-    }
+    ignore_not_found(fs::remove_file(path(name))).map_err(failed)
 }
 
 /// Returns the number, name and path of each namespace whose name is `prefix` followed by a number.
 pub fn list(prefix: &str) -> Result<Vec<(u16, String, PathBuf)>, DevError> {
     let failed = |source| DevError::Namespace { name: prefix.to_owned(), source };
-    let entries = match fs::read_dir(NETNS_DIRECTORY) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        outcome => outcome.map_err(failed)?,
+    let Some(entries) = if_found(fs::read_dir(NETNS_DIRECTORY)).map_err(failed)? else {
+        return Ok(Vec::new());
     };
     let mut found = Vec::new();
     for entry in entries {

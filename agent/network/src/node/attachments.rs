@@ -122,12 +122,7 @@ impl NodeNetwork {
         self.overlays.lock().join(name, number, address)
     }
 
-    /// Blocks a task's outgoing connections except on its overlay networks. Its published ports keep working.
-    pub fn confine_to_overlays(&self, name: &str) -> Result<(), TaskError> {
-        self.set_confined(name, true)
-    }
-
-    /// Applies or undoes [`Self::confine_to_overlays`].
+    /// A confined task can connect only to its overlay networks. Its published ports keep working.
     pub fn set_confined(&self, name: &str, is_confined: bool) -> Result<(), TaskError> {
         self.state.lock().set_confined(name, is_confined)
     }

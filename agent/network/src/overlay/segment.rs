@@ -7,13 +7,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Display, Formatter};
 use std::fs;
-use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use swarm_errors::ignore_not_found;
 use swarm_model::embed_in_ipv6;
 
 use super::Overlay;
@@ -72,11 +72,8 @@ impl OverlaySegment {
     pub fn create(route: &mut Socket, vxlan: Vxlan, mac: Mac, mtu: u16) -> Result<Self, OverlayError> {
         let created = netns::on_new_thread(|| {
             netns::enter_new()?;
-            match fs::write(BRIDGE_NETFILTER_SYSCTL, "0") {
-                // The host has not loaded `br_netfilter`.
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                other => other?,
-            }
+            // The file is missing if the host has not loaded `br_netfilter`.
+            ignore_not_found(fs::write(BRIDGE_NETFILTER_SYSCTL, "0"))?;
             Ok((netns::current()?, Socket::open(Subsystem::Route)))
         });
         let (netns, inside) = created.map_err(OverlayError::Namespace)?;

@@ -22,6 +22,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use ipnet::Ipv4Net;
+use swarm_errors::ignore_not_found;
 use swarm_model::TunnelKey;
 use thiserror::Error;
 
@@ -143,10 +144,7 @@ pub fn create_namespace(route: &mut Socket) -> Result<(OwnedFd, bool), TunnelErr
     let created = netns::on_new_thread(|| {
         netns::enter_new()?;
         for (path, value) in NAMESPACE_SYSCTLS {
-            match fs::write(path, value) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                other => other?,
-            }
+            ignore_not_found(fs::write(path, value))?;
         }
         netns::current()
     });

@@ -456,7 +456,7 @@ fn a_confined_task_accepts_connections_but_cannot_connect_out() {
             task.within(|| tcp_request(outside)).unwrap_err().kind(),
             io::ErrorKind::ConnectionRefused
         );
-        world.node(1).confine_to_overlays("1.0").unwrap();
+        world.node(1).set_confined("1.0", true).unwrap();
         let times_out = |to| {
             task.within(|| Connection::open(to, NO_REPLY_TIMEOUT))
                 .is_err_and(|it| it.kind() == io::ErrorKind::TimedOut)

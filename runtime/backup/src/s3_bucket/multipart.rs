@@ -7,9 +7,9 @@ use bytes::Bytes;
 use reqwest::Url;
 use reqwest::header::{ETAG, HeaderMap};
 use rusty_s3::Method;
+use swarm_errors::ignore_not_found;
 use tokio::task::JoinHandle;
 
-use super::request::ignore_not_found;
 use super::{Bucket, MAX_UPLOAD_PARTS, xml};
 use crate::Upload;
 

@@ -159,12 +159,3 @@ async fn read_body(mut bytes: Vec<u8>, mut response: Response) -> Result<String,
 pub(super) fn content_md5(body: &[u8]) -> String {
     base64::engine::general_purpose::STANDARD.encode(Md5::digest(body))
 }
-
-/// Treats "not found" as success, for requests that remove their target. If the response to a successful attempt is
-/// lost, the retry finds nothing.
-pub(super) fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
-    match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        other => other,
-    }
-}

@@ -13,7 +13,7 @@ pub enum LayerError {
     /// An operation on the blob store or on a directory of the layer store failed.
     #[error("cannot access the node's unpacked image layers")]
     Store {
-        #[source]
+        #[from]
         source: StoreError,
     },
     /// A layer's blob could not be rebuilt from its previous version.
@@ -52,10 +52,4 @@ pub enum LayerError {
         "image layer {layer} is corrupt: its uncompressed content has digest {actual}, but the image configuration expects {expected}"
     )]
     DigestMismatch { layer: Digest, expected: Digest, actual: Digest },
-}
-
-impl From<StoreError> for LayerError {
-    fn from(source: StoreError) -> Self {
-        Self::Store { source }
-    }
 }

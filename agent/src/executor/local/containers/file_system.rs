@@ -10,6 +10,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use swarm_errors::if_found;
 use swarm_image::pack_plain_layer;
 use swarm_model::Assignment;
 use swarm_proto::v1::copy_from_task::Content;
@@ -116,10 +117,7 @@ fn list_layer(root: &Path) -> io::Result<BTreeMap<PathBuf, LayerEntry>> {
         for child in read_directory(&directory)? {
             let child = child?;
             let path = name.join(child.file_name());
-            let found = match child.metadata() {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                found => found?,
-            };
+            let Some(found) = if_found(child.metadata())? else { continue };
             if MOUNT_POINTS.iter().any(|it| path == Path::new(it)) {
                 continue;
             }
@@ -178,10 +176,7 @@ fn compare(entries: BTreeMap<PathBuf, LayerEntry>, image: &Path) -> io::Result<B
 
 /// Reads a directory. A directory that was deleted meanwhile is empty.
 fn read_directory(path: &Path) -> io::Result<impl Iterator<Item = io::Result<fs::DirEntry>> + use<>> {
-    let entries = match fs::read_dir(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-        entries => Some(entries?),
-    };
+    let entries = if_found(fs::read_dir(path))?;
     Ok(entries.into_iter().flatten())
 }
 
