@@ -76,7 +76,7 @@ fn container() -> v1::ContainerSpec {
         privileged: true, devices: vec![v1::Device::default()], named_devices: texts(&["a/b=c"]), host_network: true, host_pid: true,
         new_privileges: true, no_new_privileges: false, seccomp_unconfined: true, private_users: true, shm_bytes: 1,
         dns: texts(&["10.0.0.9", "10.0.0.1"]), dns_search: texts(&["s"]), dns_options: texts(&["o"]), oom_score_adj: -5,
-        cpu_shares: 2, cpuset_cpus: "0".into(), cpuset_mems: "0".into(), memory_swap_bytes: 3, blkio_weight: 10,
+        cpu_shares: 2, cpuset_cpus: "0".into(), cpuset_mems: "0".into(), memory_swap_bytes: 3, blkio_weight: 10, cpu_burst: 7,
         open_stdin: true, generic_resources: [("gpu".to_owned(), u64::MAX)].into(), keep_unhealthy: true,
         networks: vec![v1::NetworkUse { name: "back".into(), aliases: texts(&["db"]) }], primary_network: "back".into(),
         chosen_addresses: vec![v1::ChosenAddress { network: "back".into(), ipv4: "10.0.0.5".into(), ipv6: String::new() }],

@@ -36,6 +36,7 @@ pub(super) fn container_spec(container: &v1::ContainerSpec, profile: v1::Privile
         .set("UsernsMode", host_or_private(!container.private_users))
         .set("ShmSize", container.shm_bytes)
         .set("CpuShares", container.cpu_shares)
+        .set("CpuBurst", container.cpu_burst.saturating_mul(1_000))
         .set("CpusetCpus", &container.cpuset_cpus)
         .set("CpusetMems", &container.cpuset_mems)
         .set("MemorySwap", to_signed(container.memory_swap_bytes))

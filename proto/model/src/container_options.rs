@@ -166,6 +166,9 @@ pub struct ContainerSpec {
     /// DNS aliases that only this container resolves, each with the name that it stands for.
     #[serde(skip_serializing_if = "crate::is_default")]
     pub links: BTreeMap<String, String>,
+    /// The unused CPU time that the container may save up and then spend above its CPU limit.
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub cpu_burst: Option<Duration>,
 }
 
 // Columns: role, reach, change, audit name. `table.rs` explains them. An error names the first admin-only option.
@@ -231,6 +234,7 @@ options! {
     shm_bytes: deployer, Container, NewTask, Bytes("shm-size");
     cpu_shares: deployer, Container, Live, Plain("cpu-shares");
     cpu_period: deployer, Container, Live, Plain("cpu-period");
+    cpu_burst: deployer, Container, NewTask, Plain("cpu-burst"), cgroup("cpu.cfs_burst_us", "cpu.max.burst", Duration::as_micros);
     cpuset_cpus: deployer, Container, Live, Plain("cpuset-cpus");
     cpuset_mems: deployer, Container, Live, Plain("cpuset-mems");
     memory_swap_bytes: deployer, Container, Live, Bytes("memory-swap");

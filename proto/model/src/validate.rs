@@ -194,9 +194,22 @@ impl TaskSpec {
         check_count("constraint", self.placement.constraints.len())?;
         check_count("placement-pref", self.placement.preferences.len())?;
         check_strings("placement-group", &self.placement.group)?;
+        check_cpu_burst(&self.container, limits.cpu_nanos)?;
         container::check_swap(&self.container, limits.memory_bytes)?;
         self.container.validate()
     }
+}
+
+/// The kernel rejects a burst above the CPU time of one period.
+fn check_cpu_burst(spec: &ContainerSpec, cpu_nanos: Option<u64>) -> Result<(), SpecError> {
+    const DEFAULT_PERIOD_MICROS: u128 = 100_000;
+    let period = spec.cpu_period.map_or(DEFAULT_PERIOD_MICROS, |it| it.as_micros());
+    let quota = period.saturating_mul(cpu_nanos.unwrap_or(0).into()) / 1_000_000_000;
+    if spec.cpu_burst.is_some_and(|burst| burst.as_micros() > quota) {
+        let reason = "requires limit-cpu, and must not exceed its time per period, e.g. 50ms for 0.5 CPUs";
+        return Err(invalid_field("cpu-burst", reason.to_owned()));
+    }
+    Ok(())
 }
 
 impl ContainerSpec {
@@ -370,4 +383,22 @@ fn check_published_range(port: &crate::PortSpec) -> Result<(), SpecError> {
 
 fn invalid_field(field: &'static str, reason: String) -> SpecError {
     SpecError::Invalid { field, reason }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cpu_burst_fits_into_the_limit_and_names_its_cgroup_files() {
+        let spec =
+            ContainerSpec { cpu_burst: Some(std::time::Duration::from_millis(50)), ..Default::default() };
+        let limits = [None, Some(499_000_000), Some(500_000_000)];
+        assert_eq!(limits.map(|it| check_cpu_burst(&spec, it).is_ok()), [false, false, true]);
+        assert_eq!(
+            spec.set_options()[0].cgroup_file,
+            Some(("cpu.cfs_burst_us", "cpu.max.burst", "50000".to_owned()))
+        );
+        assert_eq!(spec.host_access(&[]), None);
+    }
 }

@@ -121,3 +121,14 @@ fn cpu_shares_and_block_io_weight_are_applied() {
         }
     }
 }
+
+#[test]
+fn a_cpu_burst_is_written_to_the_cgroup() {
+    let burst = |spec: &mut ContainerSpec| {
+        let [legacy, unified, value] = ["cpu.cfs_burst_us", "cpu.max.burst", "20000"].map(str::to_owned);
+        spec.resources.files = vec![swarm_runtime::CgroupFile { legacy, unified, value }];
+        spec.resources.cpu_nanos = Some(500_000_000);
+    };
+    let script = "cat /sys/fs/cgroup/cpu/cpu.cfs_burst_us /sys/fs/cgroup/cpu.max.burst 2>/dev/null; true";
+    assert_eq!(output_with(burst, script), "20000\n");
+}

@@ -235,6 +235,8 @@ static DEFINITIONS: &[FlagDefinition] = &[
         |spec, text| { container(spec).oom_score_adj = parse::number(text)?; Ok(()) }),
     value_flag("cpu-shares", "N", "Relative CPU weight under contention; 1024 equals one CPU [default: derived from --reserve-cpu]",
         |spec, text| { container(spec).cpu_shares = parse::number(text)?; Ok(()) }),
+    value_flag("cpu-burst", "DURATION", "Unused CPU time that a task may save up and spend above --limit-cpu, e.g. 20ms; 0 for none",
+        |spec, text| { container(spec).cpu_burst = to_micros(parse::duration(text)?); Ok(()) }),
     value_flag("cpuset-cpus", "CPUS", "CPUs that the container may use, e.g. 0-3,5",
         |spec, text| { text.clone_into(&mut container(spec).cpuset_cpus); Ok(()) }),
     value_flag("cpuset-mems", "NODES", "NUMA memory nodes that the container may use, e.g. 0,1",

@@ -46,7 +46,7 @@
 //!   and failure causes; route rules; proxy settings; DNS-01, external account binding and renewal information.
 //! - 15: fallback files of host paths; `noexec` and `nosymfollow` for bind mounts; the releases that deployed a
 //!   stack's services; the route ports that a finished task served; the trash; the storage of project paths; volumes
-//!   and slots that no container has used; service kinds; the limits that a node cannot apply.
+//!   and slots that no container has used; service kinds; the limits that a node cannot apply; CPU bursts.
 
 #[macro_use]
 mod macros;
@@ -279,6 +279,7 @@ structs! {
         #[since(14, "--ipc host")] host_ipc,
         #[since(14, "--device-cgroup-rule")] device_cgroup_rules,
         #[since(14, "--link")] links,
+        #[since(15, "--cpu-burst")] cpu_burst,
         #[since(13, "--docker-api")] docker_api,
         #[since(14, "--docker-api-scope")] docker_api_node_scope,
         #[since(14, "`docker run` with {{ in a value")] literal_text,

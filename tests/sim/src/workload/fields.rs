@@ -120,7 +120,7 @@ impl Draw<'_> {
             host_pid: _, private_users: _, new_privileges: _, seccomp_unconfined: _, shm_bytes: _, dns: _,
             dns_search: _, dns_options: _, oom_score_adj: _, open_stdin: _, no_new_privileges: _, docker_api: _,
             docker_api_node_scope: _, literal_text: _, log_driver: _, domain_name: _, mac_address: _, host_uts: _,
-            host_ipc: _, device_cgroup_rules: _, links: _,
+            host_ipc: _, device_cgroup_rules: _, links: _, cpu_burst: _,
             cpu_shares: _, cpuset_cpus: _, cpuset_mems: _, memory_swap_bytes: _, blkio_weight: _, cpu_period: _, memory_swappiness: _,
         } = container;
         *args = specs::good_behaviour(&mut self.workload.rng).arguments();
