@@ -100,7 +100,7 @@ pub fn run(seed: u64, mutation: Option<Mutation>, verbose: bool) -> RunResult {
         trace: world.trace.last_lines(),
         digest: world.trace.digest(),
         event_count: world.event_count(),
-        log_entries: world.committed.applied,
+        log_entries: world.committed.applied.saturating_sub(world.workload.skipped_indexes),
         responses: world.operator.history.responses,
         simulated_time: world.now.since(world.start),
         violation: world.violation,

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use swarm_agent_core as agent;
 use swarm_manager_core::interface::{Event, SessionId};
-use swarm_model::{AgentMessage, ManagerMessage, Registration, Timestamp};
+use swarm_model::{AgentMessage, ManagerMessage, Registration, Timestamp, CertificateReport};
 
 use super::world::{SimEvent, World};
 
@@ -144,7 +144,11 @@ impl World {
                     self.probe_for_leader(host, id, targets.iter().map(|it| it.node).collect(), false);
                     continue;
                 }
-                ToAgent::Message(message) => agent::Event::SessionMessage { session, message },
+                // The last line of a simulated root certificate is its digest.
+ToAgent::Message(ManagerMessage::TrustedRoots(roots)) => {
+let report = CertificateReport { root_digest: roots.lines().last().unwrap_or_default().to_owned(), ..Default::default() };
+self.queue_to_manager(id, ToManager::Message(AgentMessage::Certificate(report))); continue; }
+ToAgent::Message(message) => agent::Event::SessionMessage { session, message },
                 ToAgent::Closed(reason) => {
                     stream.to_agent.is_closed = true;
                     if let Some(agent) = &mut self.hosts[host].agent

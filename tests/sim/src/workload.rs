@@ -21,6 +21,7 @@ use swarm_model::{Actor, OperatorId, OperatorRole, Principal, STATE_FORMAT, Serv
 
 use self::commands::{COMMANDS, Source};
 use self::replacements::Replacement;
+pub use self::sites::PREVIEW;
 use self::sites::{Draw, SITES, scope_of};
 use crate::Mutation;
 use crate::rng::{RngStream, SimRng};
@@ -70,6 +71,8 @@ pub struct Workload {
     last_operator: Option<OperatorId>,
     /// After a recovery, the state has gone back in time, so only the checks of data and visitors apply.
     pub is_recovered: bool,
+/// The log indexes that recoveries have jumped over.
+pub skipped_indexes: u64,
     pub committed_commands: BTreeSet<&'static str>,
 }
 
@@ -91,7 +94,7 @@ impl Workload {
             served: BTreeSet::new(),
             backup: None,
             last_operator: None,
-            is_recovered: false,
+            is_recovered: false,skipped_indexes: 0,
             committed_commands: BTreeSet::new(),
         }
     }

@@ -3,10 +3,7 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use swarm_model::{
-    DesiredState, FAILOVER_DELAY, FailureCause, NodeId, Outcome, Service, Task, TaskId, TaskState,
-    TaskStatus, Timestamp, UpdateOrder,
-};
+use swarm_model::{DesiredState, FAILOVER_DELAY, FailureCause, NodeId, Outcome, Service, Task, TaskId, TaskState, TaskStatus, Timestamp, UpdateOrder, SystemFields};
 
 use super::plan_builder::PlanBuilder;
 use super::target_spec::TargetSpec;
@@ -215,7 +212,9 @@ impl<'a> SlotTask<'a> {
                     self.cannot_write(builder)
                 }
                 NodeCondition::Gone => true,
-                NodeCondition::Down { since } => builder.is_due(since + FORGET_DELAY),
+                // The next preview of a branch waits for the removal of this one.
+NodeCondition::Down { .. } if service.spec.labels.preview().is_some() => true,
+NodeCondition::Down { since } => builder.is_due(since + FORGET_DELAY),
                 NodeCondition::Usable
                 | NodeCondition::Unknown
                 | NodeCondition::Draining

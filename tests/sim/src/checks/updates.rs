@@ -38,13 +38,13 @@ pub fn check(step: &Transition<'_>, leader_view: &LeaderView, tracker: &mut Upda
     let mut violations = Vec::new();
     for task in step.after.tasks.values().filter(|task| is_being_stopped(step, task)) {
         let Some(service) = step.after.services.get(&task.service) else { continue };
-        if !served_alone(step, leader_view, tracker, task, service) {
+        if service.lifecycle().stops_tasks() || !served_alone(step, leader_view, tracker, task, service) {
             continue;
         }
         // Start-first falls back to stop-first when the replacement needs the old task's capacity.
         let lacks_capacity =
             step.after.slot_tasks(service.id, task.slot).any(|it| it.is_live() && it.node.is_none());
-        if !service.spec.stopped && always_starts_first(service) && !lacks_capacity {
+        if  always_starts_first(service) && !lacks_capacity {
             violations.push(format!("start-first took {}.{} out of service", service.spec.name, task.slot));
         }
         let others = || step.before.slot_tasks(service.id, task.slot).filter(|it| it.id != task.id);
@@ -53,7 +53,7 @@ pub fn check(step: &Transition<'_>, leader_view: &LeaderView, tracker: &mut Upda
             it.is_live()
                 && (it.node.is_none() || leader_view.state(it.id).is_none_or(|it| it >= TaskState::Ready))
         };
-        if !service.spec.stopped && !others().any(|it| has_image(it)) {
+        if  !others().any(|it| has_image(it)) {
             violations.push(format!(
                 "{}.{} stopped before its successor had its image",
                 service.spec.name, task.slot

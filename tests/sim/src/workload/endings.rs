@@ -1,5 +1,5 @@
 //! The end of the workload. Most runs remove the sites and go on to converge. The others end with a disaster: the loss of
-//! a node with data, a power cut, or the recovery of an older state.
+//! a node with data, a power cut, a stopped service, or the recovery of an older state.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use swarm_manager_core::api::*;
 use swarm_manager_core::interface::{RecoveredState, StoredObject};
 use swarm_manager_core::recovery::{SalvagedState, SoleManager};
-use swarm_model::{NodeState, STATE_FORMAT, UndoOptions};
+use swarm_model::{NodeState, STATE_FORMAT, UndoOptions, ServiceSpec};
 
 use super::sites::{PREVIEW, SITES, VOLUMES};
 use crate::Mutation;
@@ -24,10 +24,10 @@ impl World {
         self.run_until(SETTLE_TIME * 3, |world| world.workload.replacements.is_empty());
         self.run_for(SETTLE_TIME);
         self.check_visitors();
-        match self.workload.rng.below(10) {
+        match self.workload.rng.below(12) {
             0 | 1 => drop(self.lose_data_node()),
             2 => self.cut_all_power(),
-            3 => drop(self.recover_older_state()),
+            3 | 4 => drop(self.recover_older_state()), 5 => drop(self.stop_one_service()),
             _ => {
                 self.remove_sites();
                 return true;
@@ -53,7 +53,15 @@ impl World {
         self.require(SetEncryption(false));
     }
 
-    fn lose_data_node(&mut self) -> Option<()> {
+    fn stop_one_service(&mut self) -> Option<()> {
+let service = self.draw(SITES[0]).service()?.clone();
+let spec = ServiceSpec { stopped: true, ..(*service.spec).clone() }.into();
+self.submit(UpdateService { service: service.id.to_string(), version: service.version, spec, all_at_once: false });
+self.run_for(SETTLE_TIME);
+Some(())
+}
+
+fn lose_data_node(&mut self) -> Option<()> {
         self.run_for(Duration::from_secs(5));
         let (site, host) = SITES.into_iter().rev().find_map(|site| {
             let volume = self
@@ -83,7 +91,7 @@ impl World {
     fn replace_preview(&mut self) -> Option<()> {
         let remove = self.draw(PREVIEW).remove_stack();
         self.submit(remove);
-        if !self.run_until(SETTLE_TIME * 3, |world| !world.committed.stacks.contains_key(PREVIEW)) {
+        if !self.run_until(SETTLE_TIME, |world| !world.committed.stacks.contains_key(PREVIEW)) {
             self.fail_check("previews", "the removal of a preview waits for a node that is down".to_owned());
         }
         let mut deploy = self.draw(PREVIEW).deploy()?;
@@ -131,8 +139,7 @@ impl World {
             if !self.hosts[host].is_removed && !self.managers[host].disk.is_damaged() {
                 self.power_off(host);
                 self.power_on(host);
-            }
-            self.hosts[host].runtime.is_slow = true;
+            self.hosts[host].runtime.is_slow = true; }
         }
         // Nothing can show beforehand that an asleep application will start slowly.
         self.workload.demand =
@@ -155,7 +162,8 @@ impl World {
 
     /// Checks that the recovery deletes no data that the newer state had.
     fn recover_older_state(&mut self) -> Option<()> {
-        let ((backup, expiries), manager) = (self.workload.backup.take()?, self.leader()?);
+        if let Some(deploy) = self.draw(PREVIEW).deploy() { self.submit(deploy); self.run_for(Duration::from_secs(2)); }
+let ((backup, expiries), manager) = (self.workload.backup.take()?, self.leader()?);
         let owned = self.committed.volumes.values().filter(|it| !it.removed).filter_map(|volume| {
             let has_data = |host: &crate::host::Host| {
                 Some(host.node) == volume.owner.node && host.runtime.volumes.contains_key(&volume.name)
@@ -214,7 +222,8 @@ impl World {
             self.crash_manager(other);
             self.managers[other].is_member = other == manager;
         }
-        self.managers[manager].raft_id = new.raft_id;
+        self.workload.skipped_indexes += new.state.index - self.committed.applied;
+self.managers[manager].raft_id = new.raft_id;
         self.managers[manager].disk = Disk::with_content(RecoveredState {
             checkpoint: Some(new.state),
             hard_state: Some(new.hard_state),

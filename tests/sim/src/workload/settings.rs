@@ -17,7 +17,7 @@ pub fn token(name: &str, stack: &str, secret: u8) -> CreateToken {
         role,
         scope,
         proof: TokenProof::Secret([secret; 32]),
-        lifetime: None,
+        lifetime: Some(std::time::Duration::from_hours(100)),
     }
 }
 
@@ -28,7 +28,8 @@ pub fn site_token(site: &str) -> CreateToken {
 impl Draw<'_> {
     pub fn rotate_root(&mut self) -> Option<RotateRoot> {
         let cluster = self.state.cluster.as_ref()?;
-        let [root_certificate, root_key, cross_signed, root_digest] = [(); 4].map(|()| self.text(16));
+        let [root_key, cross_signed, root_digest] = [(); 3].map(|()| self.text(16));
+let root_certificate = format!("\n{root_digest}");
         let rotation = RootRotation {
             started_at: Timestamp::ZERO,
             root_certificate,
