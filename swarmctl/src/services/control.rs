@@ -105,10 +105,12 @@ async fn start_service(client: &Client, spec: &v1::ServiceSpec) -> Result<Option
     if service.asleep {
         return super::wake(client, &service.id).await.map(Some);
     }
-    if spec.stopped || lifecycle.stops_tasks() {
+    let tasks = client.tasks_of(&service.id).await?;
+    let is_suspended =
+        lifecycle.stops_tasks() && tasks.iter().all(|it| it.desired() != v1::DesiredState::Running);
+    if spec.stopped || is_suspended {
         return Ok(Some(service));
     }
-    let tasks = client.tasks_of(&service.id).await?;
     if Mode::from_spec(spec).is_job() || tasks.is_empty() || !tasks.iter().all(v1::Task::has_ended) {
         return Ok(None);
     }

@@ -14,7 +14,7 @@ use swarm_manager_core::api::{
     AnyCommand, AnyQuery, AnyResponse, ApiError, GetService, PutImage, RemoveService, Request, UpdateService,
 };
 use swarm_manager_core::interface::RequestId;
-use swarm_model::{Service, ServiceSpec, Stack, DockerContainer, SystemFields};
+use swarm_model::{DockerContainer, Service, ServiceSpec, Stack, SystemFields};
 
 use super::checks::CommittedState;
 
@@ -77,11 +77,15 @@ impl RequestHistory {
                 .collect(),
             removed: removed.map(|(object, _)| object.clone()).collect(),
         };
-        self.in_flight.insert(id, invocation);// A preview's images go with it.
-if let Request::Command(AnyCommand::PutImage(put)) = request && put.0.stack.as_deref() == Some(crate::workload::PREVIEW) {
-self.registers.entry(RegisterKey::Image(put.0.name.clone())).or_default().removals.possible += 1; }
-if let Request::Command(AnyCommand::RemoveImage(image)) = request {
-self.registers.entry(RegisterKey::Image(image.name.clone())).or_default().removals.possible += 1; }
+        self.in_flight.insert(id, invocation); // A preview's images go with it.
+        if let Request::Command(AnyCommand::PutImage(put)) = request
+            && put.0.stack.as_deref() == Some(crate::workload::PREVIEW)
+        {
+            self.registers.entry(RegisterKey::Image(put.0.name.clone())).or_default().removals.possible += 1;
+        }
+        if let Request::Command(AnyCommand::RemoveImage(image)) = request {
+            self.registers.entry(RegisterKey::Image(image.name.clone())).or_default().removals.possible += 1;
+        }
         if let Request::Command(AnyCommand::RemoveService(RemoveService(service))) = request {
             let object = RegisterKey::Service(service.clone());
             self.registers.entry(object.clone()).or_default().removals.possible += 1;
@@ -111,10 +115,18 @@ self.registers.entry(RegisterKey::Image(image.name.clone())).or_default().remova
         result: &Result<AnyResponse, ApiError>,
     ) -> CheckResult {
         // A service also goes with its stack, or through `--rm`.
-if let Ok(AnyResponse::Service(view)) = result && let labels = &view.service.spec.labels
-&& (labels.contains_key(Stack::LABEL) || labels.docker_container() == Some(DockerContainer::AutoRemove)) {
-self.registers.entry(RegisterKey::Service(view.service.id.to_string())).or_default().removals.possible += 1; }
-match result {
+        if let Ok(AnyResponse::Service(view)) = result
+            && let labels = &view.service.spec.labels
+            && (labels.contains_key(Stack::LABEL)
+                || labels.docker_container() == Some(DockerContainer::AutoRemove))
+        {
+            self.registers
+                .entry(RegisterKey::Service(view.service.id.to_string()))
+                .or_default()
+                .removals
+                .possible += 1;
+        }
+        match result {
             Err(ApiError::Unavailable(_)) => {
                 self.record_unknown_outcome(id);
                 Ok(())
@@ -158,7 +170,8 @@ match result {
                 let listed: BTreeSet<&str> = images.iter().map(|image| image.name.as_str()).collect();
                 for object in invocation.min_versions.keys() {
                     if let RegisterKey::Image(name) = object
-                        && !listed.contains(name.as_str())&& self.registers[object].removals.possible == 0
+                        && !listed.contains(name.as_str())
+                        && self.registers[object].removals.possible == 0
                     {
                         return Err(format!("image {name} was shown before and is not listed"));
                     }

@@ -183,7 +183,9 @@ impl World {
             _ => {}
         }
         let result = self.tamper_response(&request, result);
-        if let Err(text) = self.operator.history.record_result(id, &request, &result) && !self.workload.is_recovered {
+        if let Err(text) = self.operator.history.record_result(id, &request, &result)
+            && !self.workload.is_recovered
+        {
             self.fail_check("history", text);
         }
         self.finish_request(id, result);
@@ -226,7 +228,8 @@ impl World {
 
     pub fn handle_publication(&mut self, manager: usize, publication: Publication) {
         if self.managers[manager].leader_term == Some(self.checks.leader_view.term())
-            && let Err(text) = self.checks.leader_view.apply_checked(publication.changes, self.now) && !self.workload.is_recovered
+            && let Err(text) = self.checks.leader_view.apply_checked(publication.changes, self.now)
+            && !self.workload.is_recovered
         {
             self.fail_check("states rise", text);
         }

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use swarm_agent_core as agent;
 use swarm_manager_core::interface::{Event, SessionId};
-use swarm_model::{AgentMessage, ManagerMessage, Registration, Timestamp, CertificateReport};
+use swarm_model::{AgentMessage, CertificateReport, ManagerMessage, Registration, Timestamp};
 
 use super::world::{SimEvent, World};
 
@@ -145,10 +145,15 @@ impl World {
                     continue;
                 }
                 // The last line of a simulated root certificate is its digest.
-ToAgent::Message(ManagerMessage::TrustedRoots(roots)) => {
-let report = CertificateReport { root_digest: roots.lines().last().unwrap_or_default().to_owned(), ..Default::default() };
-self.queue_to_manager(id, ToManager::Message(AgentMessage::Certificate(report))); continue; }
-ToAgent::Message(message) => agent::Event::SessionMessage { session, message },
+                ToAgent::Message(ManagerMessage::TrustedRoots(roots)) => {
+                    let report = CertificateReport {
+                        root_digest: roots.lines().last().unwrap_or_default().to_owned(),
+                        ..Default::default()
+                    };
+                    self.queue_to_manager(id, ToManager::Message(AgentMessage::Certificate(report)));
+                    continue;
+                }
+                ToAgent::Message(message) => agent::Event::SessionMessage { session, message },
                 ToAgent::Closed(reason) => {
                     stream.to_agent.is_closed = true;
                     if let Some(agent) = &mut self.hosts[host].agent

@@ -71,8 +71,8 @@ pub struct Workload {
     last_operator: Option<OperatorId>,
     /// After a recovery, the state has gone back in time, so only the checks of data and visitors apply.
     pub is_recovered: bool,
-/// The log indexes that recoveries have jumped over.
-pub skipped_indexes: u64,
+    /// The log indexes that recoveries have jumped over.
+    pub skipped_indexes: u64,
     pub committed_commands: BTreeSet<&'static str>,
 }
 
@@ -94,7 +94,8 @@ impl Workload {
             served: BTreeSet::new(),
             backup: None,
             last_operator: None,
-            is_recovered: false,skipped_indexes: 0,
+            is_recovered: false,
+            skipped_indexes: 0,
             committed_commands: BTreeSet::new(),
         }
     }

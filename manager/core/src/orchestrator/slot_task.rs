@@ -3,7 +3,10 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use swarm_model::{DesiredState, FAILOVER_DELAY, FailureCause, NodeId, Outcome, Service, Task, TaskId, TaskState, TaskStatus, Timestamp, UpdateOrder, SystemFields};
+use swarm_model::{
+    DesiredState, FAILOVER_DELAY, FailureCause, NodeId, Outcome, Service, SystemFields, Task, TaskId,
+    TaskState, TaskStatus, Timestamp, UpdateOrder,
+};
 
 use super::plan_builder::PlanBuilder;
 use super::target_spec::TargetSpec;
@@ -213,8 +216,8 @@ impl<'a> SlotTask<'a> {
                 }
                 NodeCondition::Gone => true,
                 // The next preview of a branch waits for the removal of this one.
-NodeCondition::Down { .. } if service.spec.labels.preview().is_some() => true,
-NodeCondition::Down { since } => builder.is_due(since + FORGET_DELAY),
+                NodeCondition::Down { .. } if service.spec.labels.preview().is_some() => true,
+                NodeCondition::Down { since } => builder.is_due(since + FORGET_DELAY),
                 NodeCondition::Usable
                 | NodeCondition::Unknown
                 | NodeCondition::Draining

@@ -16,6 +16,8 @@ use crate::views::{LeaderView, wording};
 
 /// How long a task may take to start before it is reported as stuck. Updates use the same limit.
 const START_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+/// The time within which the replacement of a lost task usually runs.
+const REPLACEMENT_GRACE: Duration = Duration::from_secs(2);
 /// A task that ran for this long counts as healthy, and earlier failures are ignored.
 const HEALTHY_RUN_TIME: Duration = Duration::from_secs(10 * 60);
 /// After repeated failures, a task must run at least this long before it counts as stable.
@@ -380,6 +382,24 @@ impl<'a> SlotAssessor<'a> {
             };
             let since = task.created_at;
             return (SlotState::Waiting, Some(SlotFinding::new(cause, since)));
+        }
+        // Until its replacement runs, a lost task is a part of its node's problem.
+        let lost = tasks.iter().filter(|it| {
+            it.outcome
+                .as_ref()
+                .is_some_and(|end| is_lost(end) && task.created_at.since(end.at) < REPLACEMENT_GRACE)
+        });
+        let lost_node = lost
+            .filter_map(|it| it.node)
+            .find(|it| self.view.store.node(*it).is_some() && fleet.state(*it) == NodeState::Down);
+        if lost_node.is_some()
+            && self.is_due(task.created_at + REPLACEMENT_GRACE)
+            && !self.is_due(task.created_at + START_TIMEOUT)
+        {
+            return (
+                SlotState::Waiting,
+                Some(SlotFinding { lost_node, ..SlotFinding::new(SlotCause::NodeDown, task.created_at) }),
+            );
         }
         let observed = self.view.observed.tasks.get(task.id);
         if observed.is_some_and(|it| it.status.state == TaskState::Starting && it.status.pid.is_some()) {

@@ -44,7 +44,8 @@
 //!   inherited ports; permanent start failures; outcomes of stack revisions; host names of slots; addresses of single
 //!   replicas; restored and rotated versions of secrets and configs; the last mounts of volumes; typed audit events
 //!   and failure causes; route rules; proxy settings; DNS-01, external account binding and renewal information.
-//! - 15: fallback files of host paths; `noexec` and `nosymfollow` for bind mounts; the releases that deployed a
+//! - 15: holds of volumes; restored previews; backup schedules in stack revisions;
+//!   fallback files of host paths; `noexec` and `nosymfollow` for bind mounts; the releases that deployed a
 //!   stack's services; the route ports that a finished task served; the trash; the storage of project paths; volumes
 //!   and slots that no container has used; service kinds; the limits that a node cannot apply; CPU bursts.
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use swarm_model::{Lifecycle, VolumeHold};
+use swarm_model::VolumeHold;
 use swarm_proto::v1;
 use tokio::time::sleep;
 
@@ -21,8 +21,6 @@ pub struct Hold<'a> {
     client: &'a Client,
     /// The services that may run a task with the volumes.
     pub services: Vec<String>,
-    /// Those of `services` whose tasks have failed. The new data may repair them.
-    failed: Vec<String>,
     wait: WaitArgs,
     /// `None` if the cluster has no holds yet. The services are then stopped through their specs.
     id: Option<String>,
@@ -30,7 +28,7 @@ pub struct Hold<'a> {
 
 impl<'a> Hold<'a> {
     pub async fn plan(client: &'a Client, users: &BTreeSet<&String>, timeout: Duration) -> Result<Self> {
-        let (mut services, mut failed) = (Vec::new(), Vec::new());
+        let mut services = Vec::new();
         for service in &client.list_services().await? {
             let Some(spec) = service.spec.as_ref().filter(|spec| !spec.stopped && users.contains(&spec.name))
             else {
@@ -40,13 +38,10 @@ impl<'a> Hold<'a> {
             let tasks = client.tasks_of(&service.id).await?;
             if spec.schedule.is_some() || RunOutcome::from_tasks(service, &tasks) != RunOutcome::Completed {
                 services.push(spec.name.clone());
-                let has_failed = service.current_lifecycle() == Lifecycle::Running
-                    && tasks.iter().all(v1::Task::has_ended);
-                failed.extend(has_failed.then(|| spec.name.clone()));
             }
         }
         let id = older_managers::has_format(client, VolumeHold::FORMAT).await?.then(|| UNDO_ID.clone());
-        Ok(Self { client, services, failed, wait: WaitArgs { detach: false, quiet: false, timeout }, id })
+        Ok(Self { client, services, wait: WaitArgs { detach: false, quiet: false, timeout }, id })
     }
 
     /// Stops the services, runs `replace` with the hold's ID, and starts the services again. `advice` says how to repeat
@@ -85,7 +80,11 @@ impl<'a> Hold<'a> {
         };
         let work = async {
             self.await_stop().await?;
-            replace(id).await
+            replace(id).await?;
+            // This also starts dependencies and failed services. The held services follow when the hold ends.
+            control::start(client, &self.services, &WaitArgs { detach: true, ..*wait })
+                .await
+                .map_err(not_started)
         };
         let result = tokio::select! { result = work => result, never = renewals => never };
         update(v1::HoldEvent::Finish).await;
@@ -117,14 +116,9 @@ impl<'a> Hold<'a> {
     }
 
     async fn await_start(&self) -> Result<()> {
-        if !self.failed.is_empty() {
-            control::start(self.client, &self.failed, &self.wait).await?;
-        }
         let mut resumed = Vec::new();
-        for name in self.services.iter().filter(|name| !self.failed.contains(name)) {
-            println!("{name}");
+        for name in &self.services {
             let service = services::get(self.client, name).await?;
-            let service = if service.asleep { services::wake(self.client, name).await? } else { service };
             resumed.extend(service.completed_tasks.is_none().then_some(service));
         }
         progress::wait_settled(self.client, resumed.clone(), &self.wait).await?;

@@ -44,7 +44,7 @@ pub fn check(step: &Transition<'_>, leader_view: &LeaderView, tracker: &mut Upda
         // Start-first falls back to stop-first when the replacement needs the old task's capacity.
         let lacks_capacity =
             step.after.slot_tasks(service.id, task.slot).any(|it| it.is_live() && it.node.is_none());
-        if  always_starts_first(service) && !lacks_capacity {
+        if always_starts_first(service) && !lacks_capacity {
             violations.push(format!("start-first took {}.{} out of service", service.spec.name, task.slot));
         }
         let others = || step.before.slot_tasks(service.id, task.slot).filter(|it| it.id != task.id);
@@ -53,7 +53,7 @@ pub fn check(step: &Transition<'_>, leader_view: &LeaderView, tracker: &mut Upda
             it.is_live()
                 && (it.node.is_none() || leader_view.state(it.id).is_none_or(|it| it >= TaskState::Ready))
         };
-        if  !others().any(|it| has_image(it)) {
+        if !others().any(|it| has_image(it)) {
             violations.push(format!(
                 "{}.{} stopped before its successor had its image",
                 service.spec.name, task.slot

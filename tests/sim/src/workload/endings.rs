@@ -7,7 +7,7 @@ use std::time::Duration;
 use swarm_manager_core::api::*;
 use swarm_manager_core::interface::{RecoveredState, StoredObject};
 use swarm_manager_core::recovery::{SalvagedState, SoleManager};
-use swarm_model::{NodeState, STATE_FORMAT, UndoOptions, ServiceSpec};
+use swarm_model::{NodeState, STATE_FORMAT, ServiceSpec, UndoOptions};
 
 use super::sites::{PREVIEW, SITES, VOLUMES};
 use crate::Mutation;
@@ -27,7 +27,8 @@ impl World {
         match self.workload.rng.below(12) {
             0 | 1 => drop(self.lose_data_node()),
             2 => self.cut_all_power(),
-            3 | 4 => drop(self.recover_older_state()), 5 => drop(self.stop_one_service()),
+            3 | 4 => drop(self.recover_older_state()),
+            5 => drop(self.stop_one_service()),
             _ => {
                 self.remove_sites();
                 return true;
@@ -54,14 +55,19 @@ impl World {
     }
 
     fn stop_one_service(&mut self) -> Option<()> {
-let service = self.draw(SITES[0]).service()?.clone();
-let spec = ServiceSpec { stopped: true, ..(*service.spec).clone() }.into();
-self.submit(UpdateService { service: service.id.to_string(), version: service.version, spec, all_at_once: false });
-self.run_for(SETTLE_TIME);
-Some(())
-}
+        let service = self.draw(SITES[0]).service()?.clone();
+        let spec = ServiceSpec { stopped: true, ..(*service.spec).clone() }.into();
+        self.submit(UpdateService {
+            service: service.id.to_string(),
+            version: service.version,
+            spec,
+            all_at_once: false,
+        });
+        self.run_for(SETTLE_TIME);
+        Some(())
+    }
 
-fn lose_data_node(&mut self) -> Option<()> {
+    fn lose_data_node(&mut self) -> Option<()> {
         self.run_for(Duration::from_secs(5));
         let (site, host) = SITES.into_iter().rev().find_map(|site| {
             let volume = self
@@ -139,7 +145,8 @@ fn lose_data_node(&mut self) -> Option<()> {
             if !self.hosts[host].is_removed && !self.managers[host].disk.is_damaged() {
                 self.power_off(host);
                 self.power_on(host);
-            self.hosts[host].runtime.is_slow = true; }
+                self.hosts[host].runtime.is_slow = true;
+            }
         }
         // Nothing can show beforehand that an asleep application will start slowly.
         self.workload.demand =
@@ -162,8 +169,11 @@ fn lose_data_node(&mut self) -> Option<()> {
 
     /// Checks that the recovery deletes no data that the newer state had.
     fn recover_older_state(&mut self) -> Option<()> {
-        if let Some(deploy) = self.draw(PREVIEW).deploy() { self.submit(deploy); self.run_for(Duration::from_secs(2)); }
-let ((backup, expiries), manager) = (self.workload.backup.take()?, self.leader()?);
+        if let Some(deploy) = self.draw(PREVIEW).deploy() {
+            self.submit(deploy);
+            self.run_for(Duration::from_secs(2));
+        }
+        let ((backup, expiries), manager) = (self.workload.backup.take()?, self.leader()?);
         let owned = self.committed.volumes.values().filter(|it| !it.removed).filter_map(|volume| {
             let has_data = |host: &crate::host::Host| {
                 Some(host.node) == volume.owner.node && host.runtime.volumes.contains_key(&volume.name)
@@ -223,7 +233,7 @@ let ((backup, expiries), manager) = (self.workload.backup.take()?, self.leader()
             self.managers[other].is_member = other == manager;
         }
         self.workload.skipped_indexes += new.state.index - self.committed.applied;
-self.managers[manager].raft_id = new.raft_id;
+        self.managers[manager].raft_id = new.raft_id;
         self.managers[manager].disk = Disk::with_content(RecoveredState {
             checkpoint: Some(new.state),
             hard_state: Some(new.hard_state),

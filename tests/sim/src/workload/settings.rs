@@ -29,7 +29,7 @@ impl Draw<'_> {
     pub fn rotate_root(&mut self) -> Option<RotateRoot> {
         let cluster = self.state.cluster.as_ref()?;
         let [root_key, cross_signed, root_digest] = [(); 3].map(|()| self.text(16));
-let root_certificate = format!("\n{root_digest}");
+        let root_certificate = format!("\n{root_digest}");
         let rotation = RootRotation {
             started_at: Timestamp::ZERO,
             root_certificate,

@@ -11,6 +11,7 @@ mod fallback_files;
 mod files;
 mod formats;
 mod global;
+mod holds;
 mod host_path_volumes;
 mod image_pulls;
 mod jobs;
