@@ -346,6 +346,7 @@ mod tests {
             "TaskStreams/LoadFinishedLayers",
             "Usage/Report",
             "Usage/ReportNode",
+            "Volumes/ReportToHold",
         ];
         assert_eq!(allowed(node(NodeRole::Worker)), [&everyone[..], &of_nodes].concat());
         let of_managers = [

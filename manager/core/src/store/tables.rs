@@ -72,7 +72,7 @@ impl Tables {
             (17, 8, &mut self.last_network_number),
             (18, 9, &mut self.stacks),
             (19, 13, &mut self.certificates),
-            (20, VolumeHold::FORMAT, &mut self.holds),
+            (20, 15, &mut self.holds),
         ]
     }
 

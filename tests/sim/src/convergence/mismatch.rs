@@ -214,7 +214,19 @@ impl World {
     }
 
     fn forgotten_record(&self, host: usize) -> Option<String> {
-        let mut records = self.hosts[host].runtime.records().map(|record| record.assignment.task);
+        // An agent pulls the image of an unplaced replacement under a task ID of its own.
+        let is_pull = |it: &Assignment| {
+            it.desired == DesiredState::Ready
+                && self
+                    .committed
+                    .slot_tasks(it.service, it.slot)
+                    .any(|task| task.is_live() && task.node.is_none())
+        };
+        let mut records = self.hosts[host]
+            .runtime
+            .records()
+            .filter(|it| !is_pull(&it.assignment))
+            .map(|it| it.assignment.task);
         let forgotten = records.find(|id| !self.committed.tasks.contains_key(id));
         forgotten.map(|id| format!("host {host} keeps the record of task {id}, which is forgotten"))
     }

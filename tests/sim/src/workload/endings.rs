@@ -42,7 +42,7 @@ impl World {
     fn remove_sites(&mut self) {
         self.workload.is_active = false;
         for site in SITES {
-            self.submit(RemoveStack { name: site.to_owned(), remove_volumes: Some(UndoOptions::default()) });
+            self.submit(RemoveStack { name: site.to_owned(), remove_volumes: None });
             for name in VOLUMES.iter().chain(&["spare"]).map(|name| format!("{site}_{name}")) {
                 if self.committed.volumes.contains_key(&name) {
                     self.submit(RemoveVolume::new(name));

@@ -85,9 +85,12 @@ fn a_declared_schedule_waits_for_data_and_survives_redeployments_and_rollbacks()
     // An older client sends no schedules.
     world.command(DeployStack { backups: None, ..request("shop", 1, None) }).unwrap();
     assert_eq!(stored(&mut world), Some(failed.clone()));
-    deploy(&mut world, Some(schedule("/nas", 2)));
+    deploy(&mut world, Some(BackupSchedule { keep: 99, ..schedule("/nas", 2) }));
     roll_back(&mut world, None).unwrap();
-    assert_eq!(stored(&mut world), Some(BackupSchedule { every: HOUR * 2, ..failed }));
+    assert_eq!(stored(&mut world), Some(BackupSchedule { keep: 99, ..failed }));
+    deploy(&mut world, None);
+    roll_back(&mut world, None).unwrap();
+    assert_eq!(stored(&mut world).unwrap().first_backup, Some(FirstBackup::Unconditional));
     deploy(&mut world, Some(schedule("/other", 2)));
     assert_eq!(stored(&mut world).unwrap().last_backup_at(), None);
 }

@@ -37,7 +37,8 @@ impl DeploymentBuilder<'_, '_> {
             let is_own = schedule.first_backup.is_none()
                 && !schedule.is_paused
                 && volume.created_at <= schedule.last_success_at;
-            if let Err(error) = self.deploy_schedule(&volume, Some(schedule.clone()), is_own) {
+            let wanted = keep_protection(schedule.clone(), volume.backups.as_ref());
+            if let Err(error) = self.deploy_schedule(&volume, Some(wanted), is_own) {
                 self.warnings.push(format!(
                     "cannot restore the backup schedule of volume {name}: {}",
                     swarm_errors::chain(&error)
@@ -126,6 +127,18 @@ impl DeploymentBuilder<'_, '_> {
                 self.changes.push(StackChange { fields, ..change });
             }
         }
+    }
+}
+
+/// A rollback must neither delete backups nor return to an older key or to none.
+fn keep_protection(old: BackupSchedule, current: Option<&BackupSchedule>) -> BackupSchedule {
+    let Some(current) = current else { return old };
+    BackupSchedule {
+        keep: old.keep.max(current.keep),
+        keep_daily: old.keep_daily.max(current.keep_daily),
+        keep_weekly: old.keep_weekly.max(current.keep_weekly),
+        recipients: if current.recipients.is_empty() { old.recipients } else { current.recipients.clone() },
+        ..old
     }
 }
 
