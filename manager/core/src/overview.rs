@@ -62,6 +62,8 @@ pub(crate) struct OverviewCache {
     dirty_services: BTreeSet<ServiceId>,
     /// Whether an object other than a service has changed.
     is_stale: bool,
+    /// The holds at the last refresh. Watchers get no change for them.
+    holds: Vec<Arc<swarm_model::VolumeHold>>,
     /// When each current problem was first seen, by problem ID, because some problems have no timestamp of origin.
     problem_start_times: BTreeMap<String, Timestamp>,
     latest: Option<CachedOverview>,
@@ -111,6 +113,8 @@ impl OverviewCache {
             *self = Self { term: view.observed.term, ..Self::default() };
         }
         self.queried_at = now;
+        let holds = std::mem::replace(&mut self.holds, view.store.holds().cloned().collect());
+        self.is_stale |= holds != self.holds;
         if self.latest.is_none() {
             self.dirty_services.extend(view.store.services().map(|service| service.id));
         }

@@ -133,9 +133,9 @@ impl Volumes for Operations {
     async fn hold(&self, request: Request<v1::HoldVolumesRequest>) -> Reply<v1::HoldResponse> {
         let (by, request) = split_principal(request)?;
         let operation = request.checked_operation().map_err(from_convert_error)?;
-        let v1::HoldVolumesRequest { id, volumes, arguments, .. } = request;
-        self.command(by, HoldVolumes { id, operation, volumes: volumes.into_iter().collect(), arguments })
-            .await?;
+        let v1::HoldVolumesRequest { id, volumes, arguments, undone_ids, .. } = request;
+        let [volumes, undone_ids] = [volumes, undone_ids].map(|it| it.into_iter().collect());
+        self.command(by, HoldVolumes { id, operation, volumes, arguments, undone_ids }).await?;
         Ok(Response::new(v1::HoldResponse {}))
     }
 

@@ -1,7 +1,7 @@
 //! Holds: the replicated record of an operation that replaces the data of volumes. No task may use those volumes
 //! meanwhile. See ADR 43.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -35,6 +35,8 @@ pub enum Holder {
         /// The arguments of `stack restore` or `volume undo` that continue the operation. They are untrusted.
         arguments: Vec<String>,
         is_scoped: bool,
+        /// For an undo, the IDs of the operations that it takes back.
+        undone_ids: BTreeSet<String>,
     },
 }
 
@@ -69,6 +71,28 @@ impl VolumeHold {
     pub fn is_consistent(&self) -> bool {
         let are_all = |data| self.volumes.values().all(|it| *it == data);
         self.volumes.len() <= 1 || are_all(HeldData::Old) || are_all(HeldData::New)
+    }
+
+    fn undone_ids(&self) -> impl Iterator<Item = &String> {
+        match &self.holder {
+            Holder::Client { undone_ids, .. } => Some(undone_ids),
+            Holder::Stream(_) => None,
+        }
+        .into_iter()
+        .flatten()
+    }
+
+    /// Returns what a volume of this hold has after `other` has replaced it.
+    pub fn data_after(&self, other: &Self) -> HeldData {
+        let continues =
+            other.id == self.id || other.undone_ids().any(|id| self.undone_ids().any(|own| own == id));
+        if other.undone_ids().any(|id| *id == self.id) {
+            HeldData::Old
+        } else if continues || other.operation != VolumeOperation::Undo {
+            HeldData::New
+        } else {
+            HeldData::Unknown
+        }
     }
 
     pub fn cause(&self) -> SuspensionCause {

@@ -13,6 +13,7 @@ use crate::cli::StackRestoreArgs;
 use crate::client::Client;
 use crate::failure::{Failure, Result};
 use crate::output::{rfc3339, time_ago};
+use crate::task_stream::undo::CONTINUED_ID;
 use crate::task_stream::{copy, undo};
 use volumes::{Inventory, VolumePair};
 
@@ -33,7 +34,8 @@ pub async fn run(client: &Client, args: &StackRestoreArgs) -> Result<()> {
         specs: services.iter().filter_map(|service| service.spec.clone()).collect(),
         volumes: backup::all_volumes(client).await?,
     };
-    let steps = plan(client, args, &inventory, source).await?;
+    let mut steps = plan(client, args, &inventory, source).await?;
+    continue_unfinished_restore(&inventory.volumes, &mut steps);
     if steps.is_empty() {
         return Err(Failure::failed(format!(
             "no backups of stack {source} were found for stack {}",
@@ -68,6 +70,16 @@ pub async fn run(client: &Client, args: &StackRestoreArgs) -> Result<()> {
     hold.run(request, &advice, async |hold| restore_volumes(client, &steps, hold).await).await?;
     println!("stack {target} was restored from the backups of stack {source}");
     Ok(())
+}
+
+/// Adopts the ID of an interrupted restore of the same volumes, so that one undo takes back both attempts.
+fn continue_unfinished_restore(volumes: &[v1::Volume], steps: &mut [Step]) {
+    let is_restored = |volume: &v1::Volume| steps.iter().any(|step| step.request.name == volume.name);
+    let Some(id) = volumes.iter().find(|it| is_restored(it)).map(|it| &it.unfinished_restore) else { return };
+    if !id.is_empty() && volumes.iter().all(|it| is_restored(it) == (it.unfinished_restore == *id)) {
+        let id = CONTINUED_ID.get_or_init(|| id.clone());
+        steps.iter_mut().flat_map(|step| &mut step.request.undo).for_each(|undo| undo.id.clone_from(id));
+    }
 }
 
 fn repeat_arguments(args: &StackRestoreArgs, at: u64) -> Vec<String> {

@@ -2,7 +2,7 @@
 
 use swarm_model::{DataOwner, Holder, NodeId, Volume, VolumeHold, VolumeOperation, VolumeScope};
 
-use super::hold::ended_hold_error;
+use super::hold::{ended_hold_error, mixed_data_error};
 use super::{Admission, AdmissionDecision, AdmittedCommand, Command, CommandSubject};
 use crate::store::Action;
 pub use crate::store::VolumeAccessKind;
@@ -47,6 +47,7 @@ impl Command for AccessVolume {
         };
         admission.check_not_removed(known)?;
         if access == VolumeAccessKind::BackUp {
+            store.mixed_hold(&volume).map_or(Ok(()), |_| Err(mixed_data_error(&volume)))?;
             admission.check_node_follows_schedule(known, node)?;
         }
         let overwrites = match access {

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use swarm_model::{
-    HeldData, HoldEvent, Holder, Lifecycle, SpecError, TrashTerms, VolumeHold, VolumeOperation,
+    HeldData, HoldEvent, Holder, ServiceSpec, SpecError, TrashTerms, VolumeHold, VolumeOperation,
     check_volume_name,
 };
 
 use super::{Admission, AdmissionDecision, AdmittedCommand, Claims, Command, CommandSubject};
-use crate::store::{Action, stack_of};
+use crate::store::Action;
 use crate::views::{ApiError, lookup};
 
 const MAX_HOLDS: usize = 1_000;
@@ -22,13 +22,14 @@ pub struct HoldVolumes {
     pub volumes: BTreeSet<String>,
     /// See [`Holder::Client`].
     pub arguments: Vec<String>,
+    pub undone_ids: BTreeSet<String>,
 }
 
 impl Command for HoldVolumes {
     type Response = ();
 
     fn admit(self, admission: &mut Admission<'_>) -> Result<AdmissionDecision, ApiError> {
-        let Self { id, operation, volumes, arguments } = self;
+        let Self { id, operation, volumes, arguments, undone_ids } = self;
         let invalid = |reason: &str| {
             Err(ApiError::Invalid(SpecError::Invalid { field: "hold", reason: reason.to_owned() }))
         };
@@ -38,7 +39,8 @@ impl Command for HoldVolumes {
             return invalid("the ID must have 1 to 32 letters and digits");
         }
         if volumes.is_empty()
-            || arguments.iter().chain(&volumes).map(|it| it.len() + 1).sum::<usize>() > MAX_HOLD_BYTES
+            || arguments.iter().chain(&volumes).chain(&undone_ids).map(|it| it.len() + 1).sum::<usize>()
+                > MAX_HOLD_BYTES
         {
             return invalid("a volume is required, and the names and arguments must fit in 64 KiB");
         }
@@ -49,7 +51,7 @@ impl Command for HoldVolumes {
             .iter()
             .try_for_each(|it| check_volume_name(it))
             .map_err(|it| ApiError::Invalid(SpecError::Name(it)))?;
-        let holder = Holder::Client { arguments, is_scoped: admission.caller.scope().is_some() };
+        let holder = Holder::Client { arguments, undone_ids, is_scoped: admission.caller.scope().is_some() };
         admission.create_hold(id, operation, volumes, holder).map(AdmissionDecision::Propose)
     }
 }
@@ -108,6 +110,12 @@ impl Command for AcceptMixedData {
     }
 }
 
+pub(super) fn mixed_data_error(volume: &str) -> ApiError {
+    ApiError::FailedPrecondition(format!(
+        "volume {volume} is part of an unfinished restore; swarmctl status shows how to continue"
+    ))
+}
+
 pub(super) fn ended_hold_error() -> ApiError {
     let text =
         "the operation lost contact with the managers for too long and was cancelled; repeat the command";
@@ -146,14 +154,10 @@ impl Admission<'_> {
         }
     }
 
-    /// Rejects a deployment that could not finish, because a service of the stack waits for an operator.
-    pub(super) fn check_no_mixed_data(&self, stack: &str) -> Result<(), ApiError> {
-        let mut held = self.store.services().filter(|it| it.lifecycle() == Lifecycle::MixedData);
-        let Some(service) = held.find(|it| stack_of(&it.spec.labels) == Some(stack)) else { return Ok(()) };
-        Err(ApiError::FailedPrecondition(format!(
-            "cannot deploy stack {stack}: an interrupted restore has left service {} with old and restored data; \
-             swarmctl status shows how to continue",
-            service.spec.name
-        )))
+    /// Rejects a deployment that could not finish, because one of its volumes waits for an operator.
+    pub(super) fn check_no_mixed_data(&self, services: &[ServiceSpec]) -> Result<(), ApiError> {
+        let mut volumes = services.iter().flat_map(|spec| spec.task.container.volumes());
+        let is_mixed = |name: &&str| self.store.mixed_hold(name).is_some_and(|hold| hold.renewal.is_none());
+        volumes.find(is_mixed).map_or(Ok(()), |name| Err(mixed_data_error(name)))
     }
 }

@@ -93,7 +93,7 @@ impl Command for DeployStack {
         admission.require_cluster()?;
         validate_stack_spec(&self.spec)?;
         admission.check_stack_version(&self.spec.name, self.version)?;
-        admission.check_no_mixed_data(&self.spec.name)?;
+        admission.check_no_mixed_data(&self.spec.services)?;
         let preview = preview::admit(admission, &mut self)?;
         let client_format = older_client::check(admission.store, &self)?;
         let kept_mounts = data_rule::deployment::protect_data(admission, &mut self)?;

@@ -80,7 +80,7 @@ pub(super) fn interrupted_holds<'a>(view: &'a LeaderView<'_>) -> impl Iterator<I
 fn remedies(view: &LeaderView<'_>, hold: &VolumeHold, subject: &Subject) -> Vec<Remedy> {
     let mut remedies = Vec::new();
     // A scoped caller's arguments are not offered to operators with more permissions.
-    if let Holder::Client { arguments, is_scoped } = &hold.holder
+    if let Holder::Client { arguments, is_scoped, .. } = &hold.holder
         && (!is_scoped || view.store.is_limited())
     {
         let is_undo = hold.operation == VolumeOperation::Undo;

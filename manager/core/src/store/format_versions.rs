@@ -596,7 +596,7 @@ enums! {
     RestoredPreview { Live, Expired }
     SuspensionCause { Restore, Import, MixedData, Expired }
     VolumeOperation { Restore, Import, Undo }
-    Holder { Stream(node), Client { arguments, is_scoped } }
+    Holder { Stream(node), Client { arguments, is_scoped, undone_ids } }
     HeldData { Old, Unknown, New }
     HoldEvent { Renew, Replacing, Replaced, StreamEnded, Finish }
     ChangeAction { Create, Update, Remove }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use swarm_model::{
     DataOwner, EndpointMode, Lifecycle, Network, NetworkId, Node, NodeId, NodeRole, Service, ServiceSpec,
-    StartDelays, Task, TaskState, TaskStatus, Volume,
+    StartDelays, Task, TaskState, TaskStatus, Volume, VolumeOperation,
 };
 
 use crate::observed::ObservedState;
@@ -169,6 +169,11 @@ impl LeaderView<'_> {
         let users = |store: &Store| store.volume_users(&volume.name).into_iter().map(str::to_owned).collect();
         VolumeView {
             services: self.store.user_names(users),
+            unfinished_restore: self
+                .store
+                .mixed_hold(&volume.name)
+                .filter(|it| it.operation == VolumeOperation::Restore)
+                .map(|it| it.id.clone()),
             copies: volume.nodes.iter().map(copy).collect(),
             active_move: volume.moving.as_ref().map(|moving| MoveView {
                 hostname: self.hostname(moving.to),

@@ -143,6 +143,8 @@ pub struct VolumeView {
     pub slot: Option<(String, u32)>,
     /// The host that has newer data than the owner, or an empty string.
     pub newer_copy_host: String,
+    /// The ID of the hold of a `stack restore` that has replaced only some of its volumes.
+    pub unfinished_restore: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -12,8 +12,8 @@ use crate::client::Client;
 use crate::failure::{Failure, FailureCode, Result};
 use crate::services::reruns::RunOutcome;
 use crate::services::{self, control};
-use crate::task_stream::undo::UNDO_ID;
-use crate::{older_managers, progress};
+use crate::task_stream::undo::undo_id;
+use crate::{interrupt, older_managers, progress};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -40,7 +40,7 @@ impl<'a> Hold<'a> {
                 services.push(spec.name.clone());
             }
         }
-        let id = older_managers::has_format(client, VolumeHold::FORMAT).await?.then(|| UNDO_ID.clone());
+        let id = older_managers::has_format(client, VolumeHold::FORMAT).await?.then(undo_id);
         Ok(Self { client, services, wait: WaitArgs { detach: false, quiet: false, timeout }, id })
     }
 
@@ -82,12 +82,20 @@ impl<'a> Hold<'a> {
             self.await_stop().await?;
             replace(id).await?;
             // This also starts dependencies and failed services. The held services follow when the hold ends.
-            control::start(client, &self.services, &WaitArgs { detach: true, ..*wait })
-                .await
-                .map_err(not_started)
+            let specs = client.list_services().await?.into_iter().filter_map(|it| it.spec);
+            let names: Vec<_> = specs
+                .filter(|it| !it.stopped && self.services.contains(&it.name))
+                .map(|it| it.name)
+                .collect();
+            control::start(client, &names, &WaitArgs { detach: true, ..*wait }).await.map_err(not_started)
         };
-        let result = tokio::select! { result = work => result, never = renewals => never };
+        let result = tokio::select! {
+            result = work => Some(result),
+            () = interrupt::wait_for_ctrl_c() => None,
+            never = renewals => never,
+        };
         update(v1::HoldEvent::Finish).await;
+        let Some(result) = result else { std::process::exit(interrupt::EXIT_INTERRUPTED) };
         result.map_err(|it| it.hint(format!("fix the cause and {advice}. The services stay stopped while the data is mixed; see swarmctl status")))?;
         self.await_start().await.map_err(not_started)
     }
@@ -119,7 +127,11 @@ impl<'a> Hold<'a> {
         let mut resumed = Vec::new();
         for name in &self.services {
             let service = services::get(self.client, name).await?;
-            resumed.extend(service.completed_tasks.is_none().then_some(service));
+            resumed.extend(
+                (service.completed_tasks.is_none()
+                    && service.current_lifecycle() != swarm_model::Lifecycle::Stopped)
+                    .then_some(service),
+            );
         }
         progress::wait_settled(self.client, resumed.clone(), &self.wait).await?;
         progress::check_running(self.client, &resumed, &self.wait).await

@@ -14,7 +14,7 @@ use crate::failure::{Failure, Result};
 use crate::older_managers;
 use crate::output::{Row, format_duration, format_size, print, rfc3339, time_ago};
 use crate::task_stream::copy;
-use crate::task_stream::undo::{UNDO_ID, undo_advice};
+use crate::task_stream::undo::{undo_advice, undo_id};
 
 /// How long to wait for nodes to remove data. Until then, the names of the volumes cannot be used again.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -218,7 +218,7 @@ async fn describe(
     }
     let trash =
         list_node(client, &copy.node_id, host, false).await.map_err(|failure| failure.to_one_line())?;
-    match (trash.iter().any(|it| it.terms.id == *UNDO_ID && it.entry.volume == *name), copy.bytes) {
+    match (trash.iter().any(|it| it.terms.id == undo_id() && it.entry.volume == *name), copy.bytes) {
         (true, _) => Ok(format!("{data} is kept {advice}")),
         (false, Some(_)) => Err(format!("{data} was purged, because less than a fifth of its disk is free")),
         (false, None) => {

@@ -31,6 +31,7 @@ pub async fn run(client: &Client, args: &UndoArgs) -> Result<()> {
     let request = v1::HoldVolumesRequest {
         operation: v1::VolumeOperation::Undo.into(),
         volumes: names.clone(),
+        undone_ids: entries.iter().map(|it| it.terms.id.clone()).collect(),
         arguments: options
             .into_iter()
             .filter_map(|(flag, value)| Some([flag.to_owned(), value.clone()?]))

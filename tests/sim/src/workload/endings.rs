@@ -232,6 +232,8 @@ impl World {
             self.crash_manager(other);
             self.managers[other].is_member = other == manager;
         }
+        // The lost state may have granted leases that the recovered one does not know. They expire while no manager leads.
+        self.run_for(swarm_model::LEASE_DURATION);
         self.workload.skipped_indexes += new.state.index - self.committed.applied;
         self.managers[manager].raft_id = new.raft_id;
         self.managers[manager].disk = Disk::with_content(RecoveredState {

@@ -296,6 +296,7 @@ impl<'a> Draw<'a> {
             operation,
             volumes: VOLUMES.map(|it| self.name(it)).into(),
             arguments: Vec::new(),
+            undone_ids: [].into(),
         }
     }
 }

@@ -7,22 +7,26 @@ use swarm_model::{
     DockerContainer, HoldEvent, Lifecycle, RestartCondition, SystemFields, VolumeHold, VolumeOperation,
 };
 use swarm_sim::script::TestWorld;
-use swarm_sim::script::specs::{service, with_volumes};
+use swarm_sim::script::specs::{deploy_request, service, stack, with_volumes};
 
 fn update(id: &str, event: HoldEvent, volume: &str) -> UpdateHold {
     UpdateHold { id: id.to_owned(), event, volume: volume.to_owned() }
 }
 
 /// Holds the volumes, sends the first `steps` reports of their replacement, and lets the hold time out.
-fn interrupt(world: &mut TestWorld, id: &str, operation: VolumeOperation, volumes: &[&str], steps: usize) {
+fn interrupt(world: &mut TestWorld, id: &str, undone: Option<&str>, volumes: &[&str], steps: usize) {
     let (names, arguments) = (volumes.iter().map(|it| (*it).to_owned()).collect(), vec!["a b".to_owned()]);
-    world.command(HoldVolumes { id: id.to_owned(), operation, volumes: names, arguments }).unwrap();
+    let operation = undone.map_or(VolumeOperation::Restore, |_| VolumeOperation::Undo);
+    let undone_ids = undone.map(str::to_owned).into_iter().collect();
+    world
+        .command(HoldVolumes { id: id.to_owned(), operation, undone_ids, volumes: names, arguments })
+        .expect("the command is accepted");
     world.wait_running("db", 0);
     assert_eq!(world.service("db").lifecycle, Lifecycle::RestoringVolume);
     let reports = volumes
         .iter()
         .flat_map(|it| [HoldEvent::Replacing, HoldEvent::Replaced].map(|event| update(id, event, it)));
-    reports.take(steps).for_each(|report| world.command(report).unwrap());
+    reports.take(steps).for_each(|report| world.command(report).expect("the command is accepted"));
     world.change_leader();
     world.run_for(VolumeHold::TIMEOUT * 2);
 }
@@ -30,7 +34,7 @@ fn interrupt(world: &mut TestWorld, id: &str, operation: VolumeOperation, volume
 fn interrupted_restore(steps: usize) -> TestWorld {
     let mut world = TestWorld::with_agents(1, 3, 3);
     world.run_service(&with_volumes("db", 1, &["aa", "bb"]), 1);
-    interrupt(&mut world, "1", VolumeOperation::Restore, &["aa", "bb"], steps);
+    interrupt(&mut world, "1", None, &["aa", "bb"], steps);
     world
 }
 
@@ -48,11 +52,12 @@ fn an_abandoned_hold_ends_only_if_its_volumes_are_all_old_or_all_new() {
 
 #[test]
 fn mixed_data_ends_when_the_rest_is_restored_or_the_restore_is_undone_or_accepted() {
-    use VolumeOperation::{Restore, Undo};
-    for (operation, volume, running) in [(Restore, "bb", 1), (Undo, "aa", 1), (Restore, "aa", 0)] {
+    for (undone, volume, running) in
+        [(None, "bb", 1), (Some("1"), "aa", 1), (Some("0"), "aa", 0), (None, "aa", 0)]
+    {
         let mut world = interrupted_restore(2);
-        interrupt(&mut world, "2", operation, &[volume], 2);
-        assert_eq!(world.running("db").len(), running, "{operation:?} of {volume}");
+        interrupt(&mut world, "2", undone, &[volume], 2);
+        assert_eq!(world.running("db").len(), running, "{undone:?}, {volume}");
         world.command(AcceptMixedData("db".to_owned())).unwrap();
         world.wait_running("db", 1);
     }
@@ -77,4 +82,19 @@ fn the_leader_removes_an_exited_rm_container_once_no_client_keeps_it() {
     let names: Vec<_> =
         world.query(ListServices).unwrap().iter().map(|it| it.service.spec.name.clone()).collect();
     assert_eq!(names, ["kept"]);
+}
+
+#[test]
+fn mixed_data_is_neither_backed_up_nor_deployed_until_its_restore_is_continued() {
+    let mut world = interrupted_restore(2);
+    let view = world.query(GetVolume("aa".to_owned())).unwrap();
+    assert_eq!(view.unfinished_restore.as_deref(), Some("1"));
+    let (node, access) = (view.volume.owner.node.unwrap(), VolumeAccessKind::BackUp);
+    let backup = AccessVolume { volume: "aa".to_owned(), node, access, allows_readers: false, hold: None };
+    let deploy = deploy_request(&stack("shop", &[&with_volumes("shop_db", 1, &["bb"])]));
+    for error in [world.command(backup.clone()).unwrap_err(), world.command(deploy).unwrap_err()] {
+        assert!(error.to_string().contains("unfinished restore"), "{error}");
+    }
+    interrupt(&mut world, "1", None, &["aa", "bb"], 4);
+    world.command(backup).unwrap();
 }

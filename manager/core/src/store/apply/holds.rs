@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use swarm_model::{
     HeldData, HoldEvent, Holder, RestoredPreview, Service, Suspension, SuspensionCause, UpdateState,
-    VolumeHold, VolumeOperation,
+    VolumeHold,
 };
 
 use super::{ApplyError, EntryStamp, Result, StoreChange};
@@ -17,6 +17,11 @@ impl Store {
 
     pub fn hold(&self, id: &str) -> Option<&Arc<VolumeHold>> {
         self.tables.holds.get(id)
+    }
+
+    /// Returns a hold of the volume whose volumes are partly old and partly new.
+    pub fn mixed_hold(&self, volume: &str) -> Option<&Arc<VolumeHold>> {
+        self.holds().find(|hold| hold.volumes.contains_key(volume) && !hold.is_consistent())
     }
 
     /// Whether the hold keeps the service from running.
@@ -33,14 +38,14 @@ impl Store {
         {
             return Err(ApplyError::InUse("volume"));
         }
-        // A repeated request must not reset the progress.
-        if self.hold(&hold.id).is_none() {
-            self.tables.holds.put(Arc::new(VolumeHold {
-                since: stamp.at,
-                renewal: Some(stamp.index),
-                ..hold
-            }));
-        }
+        // A request with the same ID continues the hold.
+        let volumes = self.hold(&hold.id).map_or(hold.volumes, |it| it.volumes.clone());
+        self.tables.holds.put(Arc::new(VolumeHold {
+            volumes,
+            since: stamp.at,
+            renewal: Some(stamp.index),
+            ..hold
+        }));
         Ok(StoreChange::Holds)
     }
 
@@ -59,20 +64,15 @@ impl Store {
             HoldEvent::Finish => true,
         };
         hold.renewal = hold.renewal.and((!is_finished).then_some(stamp.index));
-        let is_undo = hold.operation == VolumeOperation::Undo;
-        // A repeated confirmation must not count as a second undo.
-        let is_confirmation =
-            event == HoldEvent::Replaced && hold.volumes.get(volume) == Some(&HeldData::Unknown);
-        self.tables.holds.put(Arc::new(hold));
+        self.tables.holds.put(Arc::new(hold.clone()));
         // A later operation on the volume continues an interrupted one, or takes it back.
-        self.edit_holds(|hold| {
-            let Some(data) = hold.volumes.get_mut(volume) else { return };
-            if event == HoldEvent::Replacing && hold.id == id {
-                *data = HeldData::Unknown;
-            } else if is_confirmation {
-                let is_reverted = is_undo && hold.id != id && *data != HeldData::Old;
-                *data = if is_reverted { HeldData::Old } else { HeldData::New };
-            }
+        self.edit_holds(|other| {
+            let data = match event {
+                HoldEvent::Replacing => HeldData::Unknown,
+                HoldEvent::Replaced => other.data_after(&hold),
+                HoldEvent::Renew | HoldEvent::StreamEnded | HoldEvent::Finish => return,
+            };
+            other.volumes.entry(volume.to_owned()).and_modify(|it| *it = data);
         });
         Ok(if event == HoldEvent::Renew { StoreChange::Nothing } else { StoreChange::Holds })
     }
