@@ -109,6 +109,15 @@ impl Workload {
     }
 }
 
+/// Returns the deployer whose scope is the site, or else an admin.
+fn caller(site: Option<&str>) -> Principal {
+    let actor = |name: &str, role| Actor { name: name.replace('_', "-"), role };
+    match site {
+        Some(site) => Principal::Scoped(actor(site, OperatorRole::Deployer), Arc::new(scope_of(site))),
+        None => Principal::Operator(actor("root", OperatorRole::Admin)),
+    }
+}
+
 impl World {
     /// These bugs are the behaviour of state format 14, so they keep the cluster there.
     fn has_format_mutation(&self) -> bool {
@@ -229,17 +238,12 @@ impl World {
             return;
         }
         self.log(&format!("{name} for {site} by {}", if is_scoped { account } else { "an admin" }));
-        let actor = |name: &str, role| Actor { name: name.replace('_', "-"), role };
-        let caller = match is_scoped {
-            true => Principal::Scoped(actor(account, OperatorRole::Deployer), Arc::new(scope_of(account))),
-            false => Principal::Operator(actor("root", OperatorRole::Admin)),
-        };
         let is_foreign = is_scoped
             && (account != site || reaches_out || matches!(feature, Feature::Settings | Feature::HostPaths));
         // An account may renew itself, and record a failed build.
         let is_foreign =
             is_foreign && !matches!(command, AnyCommand::RenewOperator(_) | AnyCommand::RecordFailedBuild(_));
-        let id = self.send_request_as(caller, Request::Command(command), false);
+        let id = self.send_request_as(caller(is_scoped.then_some(account)), Request::Command(command), false);
         self.workload.foreign_requests.extend(id.filter(|_| is_foreign));
     }
 

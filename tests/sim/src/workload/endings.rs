@@ -1,5 +1,5 @@
 //! The end of the workload. Most runs remove the sites and go on to converge. The others end with a disaster: the loss of
-//! a node with data, a power cut, a stopped service, or the recovery of an older state.
+//! a node with data, a power cut, a series of features in pairs, or the recovery of an older state.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,10 +9,12 @@ use swarm_manager_core::interface::{RecoveredState, StoredObject};
 use swarm_manager_core::recovery::{SalvagedState, SoleManager};
 use swarm_model::{NodeState, STATE_FORMAT, ServiceSpec, UndoOptions};
 
-use super::sites::{PREVIEW, SITES, VOLUMES};
+use super::sites::{Draw, PREVIEW, SITES, VOLUMES};
+use super::{Feature, caller};
 use crate::Mutation;
 use crate::disk::Disk;
 use crate::runtime::VolumeContent;
+use crate::specs::constraint;
 use crate::world::World;
 
 /// The time in which abandoned holds end and idle sites fall asleep.
@@ -28,7 +30,7 @@ impl World {
             0 | 1 => drop(self.lose_data_node()),
             2 => self.cut_all_power(),
             3 | 4 => drop(self.recover_older_state()),
-            5 => drop(self.stop_one_service()),
+            5 => drop(self.combine_features()),
             _ => {
                 self.remove_sites();
                 return true;
@@ -54,17 +56,59 @@ impl World {
         self.require(SetEncryption(false));
     }
 
-    fn stop_one_service(&mut self) -> Option<()> {
-        let service = self.draw(SITES[0]).service()?.clone();
-        let spec = ServiceSpec { stopped: true, ..(*service.spec).clone() }.into();
+    /// Runs the longer sequences that single random commands rarely form, with random specs and on the run's final state.
+    fn combine_features(&mut self) -> Option<()> {
+        let site = SITES[0];
+        for feature in [Feature::Backups, Feature::Sleep, Feature::Previews] {
+            self.workload.weights[feature as usize] = 1;
+        }
+        self.workload.weights[Feature::Canaries as usize] = 0;
+        if self.workload.has(Feature::Scopes) {
+            self.workload.discarded_sites.insert(SITES[1]);
+            self.submit(RemoveStack {
+                name: SITES[1].to_owned(),
+                remove_volumes: Some(UndoOptions::default()),
+            });
+            self.run_for(Duration::from_secs(5));
+            let deploy = Draw { reaches_out: true, ..self.draw(site) }.deploy()?;
+            let id = self.send_request_as(caller(Some(site)), Request::command(deploy), false);
+            self.workload.foreign_requests.extend(id);
+            self.run_for(Duration::from_secs(1));
+        }
+        let mut deploy = self.draw(site).deploy()?;
+        self.submit(deploy.clone());
+        self.run_for(SETTLE_TIME);
+        deploy.spec.services[0].task.container.env.push("VERSION=2".to_owned());
+        self.submit(DeployStack { backups: Some([].into()), ..deploy });
+        let rollback = RollbackStack { to_revision: None, ..self.draw(site).roll_back_stack() };
+        self.send_request_as(caller(None), Request::command(rollback), false);
+        self.run_for(SETTLE_TIME);
+
+        let restore = self.draw(site).restore_volume()?;
+        self.start_replacement(site, &restore.into());
+        self.run_for(Duration::from_millis(300));
+        self.check_visitors();
+        self.run_for(SETTLE_TIME);
+
+        let db = self.committed.service_named(&format!("{site}_db"))?.clone();
+        let spec = ServiceSpec { stopped: true, ..(*db.spec).clone() }.into();
         self.submit(UpdateService {
-            service: service.id.to_string(),
-            version: service.version,
+            service: db.id.to_string(),
+            version: db.version,
             spec,
             all_at_once: false,
         });
-        self.run_for(SETTLE_TIME);
-        Some(())
+        self.run_for(Duration::from_secs(5));
+        self.check_visitors();
+
+        let mut preview = self.draw(PREVIEW).deploy()?;
+        preview
+            .spec
+            .services
+            .iter_mut()
+            .for_each(|it| it.task.placement.constraints = vec![constraint("node.role==worker")]);
+        self.submit(preview);
+        self.lose_data_node()
     }
 
     fn lose_data_node(&mut self) -> Option<()> {

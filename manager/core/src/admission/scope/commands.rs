@@ -13,7 +13,7 @@ use crate::admission::backup::{RecordBackup, SetBackups};
 use crate::admission::canary::PromoteService;
 use crate::admission::certificates::RenewCertificate;
 use crate::admission::file::{CreateFile, RemoveFile, UpdateFile};
-use crate::admission::hold::{AcceptMixedData, HoldVolumes, UpdateHold, ended_hold_error};
+use crate::admission::hold::{AcceptMixedData, HoldVolumes, UpdateHold};
 use crate::admission::move_volume::MoveVolume;
 use crate::admission::network::{CreateNetwork, RemoveNetwork};
 use crate::admission::relocate::RelocateService;
@@ -341,7 +341,7 @@ pub fn update_hold(check: &ScopeCheck<'_, '_>, command: &mut UpdateHold) -> Verd
     let hold = check.store.hold(&command.id);
     hold.filter(|it| it.volumes.keys().all(|name| check.check_holdable(name).is_ok()))
         .map(drop)
-        .ok_or_else(ended_hold_error)
+        .ok_or_else(|| check.denied("the hold has ended, or is outside your scope"))
 }
 
 pub fn accept_mixed_data(check: &ScopeCheck<'_, '_>, command: &mut AcceptMixedData) -> Verdict {

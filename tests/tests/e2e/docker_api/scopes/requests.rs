@@ -287,12 +287,13 @@ fn volumes(method: &str, target: &Objects) -> Vec<Case> {
         "RecordBackup" => case!(Rejected, RecordBackupRequest, name: name),
         "PlanRestore" => case!(Rejected, PlanRestoreRequest, name: name, node: node),
         "Hold" => {
-            case!(Rejected, HoldVolumesRequest, id: "1".to_owned(), operation: v1::VolumeOperation::Restore.into(), volumes: vec![name.clone()])
+            let (operation, volumes) = (v1::VolumeOperation::Undo.into(), vec![target.name("undone")]);
+            case!(Rejected, HoldVolumesRequest, id: "1".to_owned(), operation: operation, volumes: volumes)
         }
         "UpdateHold" => {
             case!(Rejected, UpdateHoldRequest, id: "1".to_owned(), event: v1::HoldEvent::Finish.into())
         }
-        "AcceptMixedData" => case!(Rejected, AcceptMixedDataRequest, service: target.name("web")),
+        "AcceptMixedData" => case!(Rejected, AcceptMixedDataRequest, service: target.name("ledger")),
         "FinishRestore" => case!(Rejected, FinishRestoreRequest, name: name, node: node),
         _ => return Vec::new(),
     }]
