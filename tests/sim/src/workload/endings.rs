@@ -1,4 +1,4 @@
-//! The end of the workload. Most runs remove the sites and go on to converge. The others end with a disaster: the loss of
+//! The end of the workload. Half of the runs remove the sites and converge. The others end with a disaster: the loss of
 //! a node with data, a power cut, a series of features in pairs, or the recovery of an older state.
 
 use std::collections::BTreeSet;
