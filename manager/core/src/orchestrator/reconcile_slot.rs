@@ -28,6 +28,7 @@ pub(super) fn reconcile_slots(
     builder: &mut PlanBuilder<'_>,
 ) -> Vec<usize> {
     let mut leaving = Vec::new();
+    let mut allowed_stops = update::allowed_stops(slots, target, builder.now);
     for (at, slot) in slots.iter_mut().enumerate() {
         if slot.has_unknown_node() {
             builder.add_reason(StatusReason::NodeUnknown { slot: slot.number });
@@ -42,7 +43,7 @@ pub(super) fn reconcile_slots(
                 StatusReason::DataOnLostNode { slot }
             });
         }
-        match reconcile_slot(slot, target, builder) {
+        match reconcile_slot(slot, target, &mut allowed_stops, builder) {
             SlotDecision::Stays => {}
             SlotDecision::MustLeave => leaving.push(at),
         }
@@ -59,6 +60,7 @@ enum SlotDecision {
 fn reconcile_slot(
     slot: &mut Slot<'_>,
     target: &TargetSpec<'_>,
+    allowed_stops: &mut usize,
     builder: &mut PlanBuilder<'_>,
 ) -> SlotDecision {
     handover::cancel_if_paused(slot, target, builder);
@@ -75,7 +77,7 @@ fn reconcile_slot(
                 && Some(task.id) != restarted
                 && (runs || !task.may_be_running() || has_its_data(task) && Some(task.id) != kept)
         });
-        update::stop_old_task_for_capacity(slot, target, builder);
+        update::stop_old_task_for_capacity(slot, target, allowed_stops, builder);
         return SlotDecision::Stays;
     }
     if let Some(outdated) = slot.outdated_task(target) {

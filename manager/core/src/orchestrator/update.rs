@@ -8,7 +8,9 @@ mod progress;
 
 use std::time::Duration;
 
-use swarm_model::{CanaryStep, FailureAction, Service, UpdateOrder, UpdateState, UpdateStatus, legacy_text};
+use swarm_model::{
+    CanaryStep, FailureAction, Service, Timestamp, UpdateOrder, UpdateState, UpdateStatus, legacy_text,
+};
 
 use super::canary::{self, CanaryDecision, StepTasks};
 use super::plan_builder::PlanBuilder;
@@ -260,10 +262,7 @@ pub(super) fn advance_update(
     }
     let policy = target.update_policy();
     let slots_in_progress = progress.in_progress_count(&policy, builder);
-    let allowed = match policy.parallelism {
-        0 => usize::MAX,
-        parallelism => usize::try_from(parallelism).unwrap_or(usize::MAX),
-    };
+    let allowed = parallelism(target);
     let mut next = progress.waiting_slots.clone();
     next.retain(|index| !slots[*index].awaits_node());
     next.retain(|index| has_capacity(&slots[*index], target, builder));
@@ -303,10 +302,34 @@ pub(super) fn has_capacity(slot: &Slot<'_>, target: &TargetSpec<'_>, builder: &m
     false
 }
 
+/// Returns how many more slots the update may take out of service. Evictions can give more slots a new task than
+/// `parallelism` allows, so the number of started slots is no limit.
+pub(super) fn allowed_stops(slots: &[Slot<'_>], target: &TargetSpec<'_>, now: Timestamp) -> usize {
+    let timeout = target.service.spec.readiness.timeout();
+    let is_down = |slot: &&Slot<'_>| {
+        let stopped_for = |new: &SlotTask<'_>| {
+            slot.tasks.iter().any(|it| it.is_superseded() && it.desired_since >= new.created_at)
+        };
+        !slot.has_running_task()
+            && slot
+                .current_task(target)
+                .is_some_and(|new| now.since(new.created_at) < timeout && stopped_for(new))
+    };
+    parallelism(target).saturating_sub(slots.iter().filter(is_down).count())
+}
+
+fn parallelism(target: &TargetSpec<'_>) -> usize {
+    match target.update_policy().parallelism {
+        0 => usize::MAX,
+        parallelism => usize::try_from(parallelism).unwrap_or(usize::MAX),
+    }
+}
+
 /// Falls back to stop-first if an unplaced replacement needs the capacity of the task that it replaces.
 pub(super) fn stop_old_task_for_capacity(
     slot: &mut Slot<'_>,
     target: &TargetSpec<'_>,
+    allowed_stops: &mut usize,
     builder: &mut PlanBuilder<'_>,
 ) {
     let is_unplaced =
@@ -315,10 +338,13 @@ pub(super) fn stop_old_task_for_capacity(
     if target.is_paused() || !is_unplaced {
         return;
     }
-    let kept = handover::task_to_keep(slot, target, builder);
-    slot.stop_where(builder, |it| {
-        is_outdated(it) && it.capacity == SpareCapacity::AfterStop && Some(it.id) != kept
-    });
+    if *allowed_stops > 0 && slot.has_running_task() {
+        let kept = handover::task_to_keep(slot, target, builder);
+        slot.stop_where(builder, |it| {
+            is_outdated(it) && it.capacity == SpareCapacity::AfterStop && Some(it.id) != kept
+        });
+        *allowed_stops -= usize::from(!slot.has_running_task());
+    }
     if slot.live_tasks().any(is_outdated) {
         // Poll, because no event reports freed capacity that suffices only together with the old task's share.
         builder.is_due(builder.now + CAPACITY_CHECK_INTERVAL);

@@ -18,6 +18,8 @@ use crate::views::{LeaderView, wording};
 const START_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// The time within which the replacement of a lost task usually runs.
 const REPLACEMENT_GRACE: Duration = Duration::from_secs(2);
+/// A replacement gets no grace if the lost task has been unreachable for this long.
+const MAX_UNREPORTED_LOSS: Duration = Duration::from_secs(10);
 /// A task that ran for this long counts as healthy, and earlier failures are ignored.
 const HEALTHY_RUN_TIME: Duration = Duration::from_secs(10 * 60);
 /// After repeated failures, a task must run at least this long before it counts as stable.
@@ -392,8 +394,10 @@ impl<'a> SlotAssessor<'a> {
         let lost_node = lost
             .filter_map(|it| it.node)
             .find(|it| self.view.store.node(*it).is_some() && fleet.state(*it) == NodeState::Down);
-        if lost_node.is_some()
-            && self.is_due(task.created_at + REPLACEMENT_GRACE)
+        if let Some(lost) = lost_node
+            && self.is_due(
+                (task.created_at + REPLACEMENT_GRACE).min(fleet.last_contact(lost) + MAX_UNREPORTED_LOSS),
+            )
             && !self.is_due(task.created_at + START_TIMEOUT)
         {
             return (

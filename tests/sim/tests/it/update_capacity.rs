@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use swarm_manager_core::api::CreateNetwork;
 use swarm_model::{
-    GenericDemand, GenericSupply, NetworkSpec, PortMode, ServiceMode, ServiceSpec, UpdateOrder, UpdateState,
+    Availability, GenericDemand, GenericSupply, NetworkSpec, PortMode, ServiceMode, ServiceSpec, UpdateOrder,
+    UpdateState,
 };
 use swarm_sim::script::{TestWorld, specs};
 
@@ -138,4 +139,21 @@ fn pending_replacement_uses_the_old_tasks_capacity_once_that_suffices() {
         world.update_state("web") == Some(UpdateState::Completed)
     });
     assert_eq!(world.running("web")[0].task.revision, 2);
+}
+
+#[test]
+fn update_after_a_cancelled_drain_stops_one_slot_at_a_time() {
+    let mut world = TestWorld::with_agents(3, 1, 3);
+    let mut spec = web(3, UpdateOrder::StartFirst);
+    spec.task.reservations.cpu_nanos = THREE_CPUS;
+    world.create(&spec);
+    world.wait_running("web", 3);
+    (0..3).for_each(|agent| world.set_availability(specs::node_id(agent), Availability::Drain));
+    world.update(specs::with_image(&spec, "2"));
+    world.run_for(Duration::from_secs(1));
+    (0..3).for_each(|agent| world.set_availability(specs::node_id(agent), Availability::Active));
+    world.run_until("the update is complete", |world| {
+        assert!(world.running("web").len() >= 2);
+        world.update_state("web") == Some(UpdateState::Completed)
+    });
 }
