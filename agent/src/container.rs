@@ -208,8 +208,8 @@ fn merge_environment(
 pub(crate) fn runtime_resources(assignment: &Assignment) -> swarm_runtime::Resources {
     let TaskSpec { container: spec, limits, reservations, .. } = &*assignment.spec;
     let reserved = reservations.cpu_nanos.saturating_mul(SHARES_PER_CPU) / 1_000_000_000;
-    // Clamp to the kernel's bounds. Without a reservation the container gets the default, which is one CPU's shares.
-    let reserved = (reserved > 0).then(|| reserved.clamp(2, 262_144));
+    // A container without a reservation has one CPU's shares, and a reservation must not give less.
+    let reserved = (reserved > 0).then(|| reserved.clamp(SHARES_PER_CPU, 262_144));
     let files = spec.set_options().into_iter().filter_map(|option| {
         let (legacy, unified, value) = option.cgroup_file?;
         Some(swarm_runtime::CgroupFile { legacy: legacy.to_owned(), unified: unified.to_owned(), value })

@@ -27,6 +27,7 @@ pub fn describe_node(
         generic_resources: [].into(),
         devices: [].into(),
         unsupported_limits: unsupported_limits(),
+        memory_limit_bytes: None,
     }
 }
 

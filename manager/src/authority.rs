@@ -338,6 +338,7 @@ impl ClusterAuthority {
             generic_resources: [].into(),
             devices: [].into(),
             unsupported_limits: Default::default(),
+            memory_limit_bytes: None,
         };
         let manager_address = match role {
             NodeRole::Worker => None,

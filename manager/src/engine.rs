@@ -10,7 +10,6 @@ mod inbox;
 mod log_writer;
 mod sessions;
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
@@ -20,11 +19,11 @@ use bytes::Bytes;
 use swarm_manager_core::api::{AnyResponse, ApiError, Command, LocalManagerState, Query, Request};
 use swarm_manager_core::background::{WorkId, WorkOrder, WorkResult};
 use swarm_manager_core::interface::{
-    CloseReason, Config, CpuUse, Event, Leadership, Operators, Publication, RaftMember, RecoveredState,
-    RemovedNodes, StateCapture,
+    CloseReason, Config, Event, Leadership, Operators, Publication, RaftMember, RecoveredState, RemovedNodes,
+    StateCapture,
 };
 use swarm_manager_core::{ManagerCore, StartError};
-use swarm_model::{Autolock, EventId, Machine, ManagerMessage, NodeId, Principal, Registration, ServiceId};
+use swarm_model::{Autolock, EventId, Machine, ManagerMessage, NodeId, Principal, Registration};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, broadcast, mpsc, oneshot, watch};
 
 use crate::checkpoint::{CheckpointError, CheckpointStore};
@@ -321,10 +320,10 @@ impl Engine {
         let _ = self.enqueue(InboxItem::Event(Event::PeerLost { peer }, None));
     }
 
-    /// Passes a node's CPU use to the autoscaler. A full queue drops the report, because the next one replaces it.
-    pub fn report_cpu(&self, node: NodeId, services: BTreeMap<ServiceId, CpuUse>) {
+    /// Passes a node's use report to the core. The report is dropped if the core is overloaded.
+    pub fn report_use(&self, report: Event) {
         if let Ok(permit) = Arc::clone(&self.0.inbox_permits).try_acquire_owned() {
-            let _ = self.enqueue(InboxItem::Event(Event::CpuReported { node, services }, Some(permit)));
+            let _ = self.enqueue(InboxItem::Event(report, Some(permit)));
         }
     }
 

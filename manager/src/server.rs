@@ -6,6 +6,7 @@ mod authority;
 mod backups;
 mod builds;
 mod callers;
+mod capacity;
 mod clusters;
 mod docker_socket;
 mod events;

@@ -25,6 +25,7 @@ pub const FOREIGN_ADDRESS_TRAILER: &str = "swarm-foreign-address";
 pub const LOG_SEARCH_HEADER: &str = "swarm-log-search";
 
 mod accessors;
+mod capacity;
 pub mod convert;
 mod labels;
 pub mod legacy;

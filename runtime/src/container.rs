@@ -146,6 +146,14 @@ impl Container {
         Ok(Usage { received_bytes, sent_bytes, ..usage })
     }
 
+    /// Whether the container has anonymous volumes or writable copies of files, which are removed with it.
+    pub fn has_private_mounts(&self) -> bool {
+        match fs::read_dir(self.directory.join(container_directory::PRIVATE_MOUNTS_DIR)) {
+            Ok(mut entries) => entries.next().is_some(),
+            Err(error) => error.kind() != io::ErrorKind::NotFound,
+        }
+    }
+
     /// Lists the container's processes, sorted by PID. Processes that exit during the call may be missing.
     pub fn processes(&self) -> Result<Vec<ContainerProcess>, ContainerError> {
         let members = self.cgroup.member_pids().map_err(|source| self.stats_error(source))?;

@@ -16,6 +16,7 @@ mod spec;
 mod container;
 mod exec_session;
 mod live_changes;
+mod memory;
 mod missing_data;
 mod runtime;
 
@@ -44,7 +45,7 @@ mod signal;
 mod start_inputs;
 mod sys;
 
-pub use cgroup::{CgroupError, CgroupLayout, DeviceRule, Limit, Usage};
+pub use cgroup::{CgroupError, CgroupLayout, DeviceRule, Limit, MemorySpace, Usage};
 pub use confidential::{ConfidentialData, FileAccess, InjectedFile};
 pub use container::{Container, ContainerProcess};
 pub use disk_usage::{DiskUsage, stored_bytes};
@@ -55,7 +56,9 @@ pub use failure::Failure;
 pub use jiff::Timestamp;
 pub use launch::{MergedLayers, read_layer};
 pub use logs::LogLimits;
+pub use memory::{AppliedOomScore, HostMemory};
 pub use missing_data::DetachedMount;
+pub use process::protect_from_oom_killer;
 pub use runtime::{FoundContainer, FoundState, Runtime, RuntimeConfig};
 pub use shim::lease::since_boot;
 pub use shim::{FdHolder, HeldResource};

@@ -83,6 +83,14 @@ pub fn has_exited(pidfd: BorrowedFd<'_>) -> io::Result<bool> {
     Ok(poll(&mut fds, Some(&now))? > 0)
 }
 
+/// The lowest `oom_score_adj` that still allows an OOM kill.
+const PROTECTED_OOM_SCORE: &str = "-999";
+
+/// Makes the kernel kill this process last. This has no effect without `CAP_SYS_RESOURCE`.
+pub fn protect_from_oom_killer() {
+    let _ = std::fs::write("/proc/self/oom_score_adj", PROTECTED_OOM_SCORE);
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -127,6 +127,9 @@ pub enum Command {
         after_help = "Examples:\n  swarmctl explain web\n  swarmctl explain task web.2\n  swarmctl explain node node-3"
     )]
     Explain(ExplainArgs),
+    /// Show the memory use of services beside their reservations and limits, suggest sizes, and check whether the cluster
+    /// can lose or spare a node
+    Capacity(CapacityArgs),
     /// Build and deploy the Compose project in this directory; only changed services are updated
     Up(Box<UpArgs>),
     /// Stop and remove the Compose project in this directory; its volumes are kept
@@ -260,6 +263,14 @@ pub struct StatusArgs {
     /// Refresh the output after every change
     #[arg(short, long)]
     pub watch: bool,
+    #[command(flatten)]
+    pub format: FormatArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct CapacityArgs {
+    /// List only this service, or the services of this stack
+    pub name: Option<String>,
     #[command(flatten)]
     pub format: FormatArgs,
 }

@@ -3,6 +3,7 @@
 mod alerts;
 mod autolock;
 mod ca;
+mod capacity;
 mod cluster;
 mod cluster_backups;
 mod compose;
@@ -142,6 +143,7 @@ async fn dispatch(client: &Client, mut command: Command, place: &SelectedCluster
         Command::Token(command) => token::run(client, command).await?,
         Command::Status(args) => return overview::status(client, &args).await,
         Command::Explain(args) => overview::explain(client, &args).await?,
+        Command::Capacity(args) => capacity::run(client, args).await?,
         Command::Node(command) => node::run(client, command).await?,
         Command::Up(args) => return stack::up(client, *args).await,
         Command::Down(args) => stack::down(client, args).await?,

@@ -29,6 +29,7 @@ pub async fn run(args: NodeArgs) -> anyhow::Result<()> {
     let start = clock::StartTime::now();
     let config = Config::load(args)?;
     anyhow::ensure!(rustix::process::geteuid().is_root(), "swarmd must run as root to start containers");
+    swarm_runtime::protect_from_oom_killer();
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let listener = local_socket::bind(&config.socket)?;

@@ -375,7 +375,14 @@ impl Node {
         let version = env!("CARGO_PKG_VERSION").to_owned();
         let (hostname, labels) = (self.config.hostname.clone(), self.config.labels.clone());
         let described = swarm_agent::describe_node(Some(hostname), labels, data_address, version);
-        EngineDescription { generic_resources: self.config.generic_resources.clone(), ..described }
+        let usable = swarm_runtime::HostMemory::new(&self.config.cgroup_parent).measure();
+        let memory_limit_bytes =
+            usable.map(|it| it.total_bytes).filter(|it| *it < described.resources.memory_bytes);
+        EngineDescription {
+            generic_resources: self.config.generic_resources.clone(),
+            memory_limit_bytes,
+            ..described
+        }
     }
 }
 

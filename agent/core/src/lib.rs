@@ -22,6 +22,7 @@ mod interface;
 mod manager_timeout;
 mod mesh_follower;
 mod networks_follower;
+pub mod oom_order;
 mod operation_queue;
 mod port_watch;
 mod preview_images;

@@ -35,7 +35,7 @@ const MEMORY_RESERVE_DIVISOR: u64 = 4;
 /// A build gets half the CPU shares of a task without a reservation.
 const CPU_SHARES: u64 = 512;
 /// Makes the OOM killer choose builds before tasks.
-const OOM_SCORE: i32 = 500;
+const OOM_SCORE: i32 = 1_000;
 /// The interval between checks for output and free disk space, short enough for output to appear live.
 const POLL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
 /// An output line is truncated after about this many bytes.

@@ -23,6 +23,7 @@ mod disk_probe;
 mod disk_watch;
 mod health;
 mod live_changes;
+mod memory_guard;
 mod node;
 mod prune;
 mod state_writer;
@@ -157,6 +158,7 @@ impl LocalExecutor {
         let builds = Arc::new(builds.map_err(OpenLocalError::Builds)?);
         let (pending_writes, host_state, tasks, task_tracker) = Default::default();
         let node = Arc::new(LocalNode {
+            memory: memory_guard::MemoryGuard::new(&config.cgroup_parent),
             config,
             state,
             pending_writes,
@@ -187,6 +189,7 @@ impl LocalExecutor {
         node.task_tracker
             .spawn(vital_task(log_history::maintain(containers.log_history(), node.stopping.clone())));
         let meter = UsageMeter::new(&node);
+        node.task_tracker.spawn(vital_task(Arc::clone(&meter).watch_memory(Arc::clone(&node))));
         node.task_tracker.spawn(vital_task(Arc::clone(&meter).run(node.stopping.clone())));
         Ok((Arc::new(Self { builds, containers, storage, data_path, meter, node }), recovered))
     }

@@ -96,6 +96,8 @@ pub struct Admission<'a> {
     /// Returns the nodes on which a host program listens on a port, each with a description for the operator.
     pub(crate) programs_on_port: &'a dyn Fn(HostPort) -> Vec<(NodeId, String)>,
     pub(crate) has_started: &'a dyn Fn(&Task) -> bool,
+    /// Returns warnings about tasks that would not fit, for a stack and a store that contains its deployment.
+    pub(crate) try_placement: &'a dyn Fn(&str, &Store) -> Vec<String>,
     /// The nodes' reports on their volumes.
     pub(crate) volume_reports: &'a ObservedVolumes,
     pub(crate) raft_status: &'a RaftStatus,

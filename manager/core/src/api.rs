@@ -12,8 +12,9 @@ pub use crate::admission::{
 pub use crate::observed::node_health::ReportFreshness;
 pub use crate::observed::raft_membership::ManagerStatus;
 pub use crate::overview::{
-    Activity, ClusterOverview, ExcludedNodes, Explanation, Fact, NodeOverview, OverviewView, Problem, Remedy,
-    ServiceOverview, ServiceSummary, ServiceUsage, SlotState, Subject,
+    Activity, CapacityReport, ClusterOverview, ExcludedNodes, Explanation, Fact, NodeCapacity, NodeOverview,
+    OverviewView, Problem, Remedy, ServiceOverview, ServiceSize, ServiceSummary, ServiceUsage, SlotState,
+    Subject,
 };
 pub use crate::placement::{DrainData, DrainOutcome, RestorePlan, StackVolumeCounts};
 pub use crate::queries::*;

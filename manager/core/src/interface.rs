@@ -15,6 +15,7 @@ use swarm_model::{
 use crate::api::Request;
 use crate::background::{WorkId, WorkOrder, WorkResult};
 pub use crate::observed::fleet::SessionId;
+pub use crate::observed::memory::{MemoryReport, TaskMemory};
 pub use crate::observed::raft_membership::RaftMember;
 pub use crate::observed::traffic::CpuUse;
 use crate::queries::AnyResponse;
@@ -168,6 +169,11 @@ pub enum Event {
     CpuReported {
         node: NodeId,
         services: BTreeMap<ServiceId, CpuUse>,
+    },
+    /// A node's periodic memory report, which replaces the previous one.
+    MemoryReported {
+        node: NodeId,
+        report: MemoryReport,
     },
     WorkFinished {
         id: WorkId,

@@ -37,7 +37,7 @@ use autoscalers::Autoscalers;
 use dispatch::Dispatcher;
 use faulty_nodes::nodes_to_avoid;
 pub(crate) use plan::drain_moves;
-use plan::{FIRST_REBALANCE_DELAY, PlanDraft, Planner, REBALANCE_INTERVAL};
+use plan::{PlanDraft, Planner, REBALANCE_INTERVAL};
 use registrations::Registrations;
 use shutdown_notices::NodeShutdowns;
 use stacks::StackMonitor;
@@ -98,7 +98,7 @@ impl Leader {
         let (change_tracker, effects) = (&mut ChangeTracker::default(), &mut Vec::new());
         leader.presume_running(&mut Context { store, now, change_tracker, effects });
         leader.dispatcher.resume_drains(&leader.observed, store, now);
-        leader.timers.set(Timer::Rebalance, Some(now + FIRST_REBALANCE_DELAY));
+        leader.timers.set(Timer::Rebalance, Some(now + REBALANCE_INTERVAL));
         leader.arm_timers();
         leader
     }

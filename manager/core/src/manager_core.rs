@@ -159,6 +159,9 @@ impl ManagerCore {
                 });
             }
             Event::CertificateExpired { node } => self.certificate_expired(node),
+            Event::MemoryReported { node, report } => {
+                self.with_leader(effects, |leader, cx| leader.on_memory_report(node, &report, cx));
+            }
             Event::CpuReported { node, services } => {
                 if let Some(leader) = &mut self.leader {
                     leader.observed.traffic.record_cpu(node, services, self.now);

@@ -7,8 +7,11 @@
 pub(crate) mod autoscale_limits;
 mod facts;
 pub(crate) mod fleet;
+pub(crate) mod memory;
+mod memory_peaks;
 pub(crate) mod node_health;
 mod observations;
+pub(crate) mod oom_kills;
 pub(crate) mod raft_membership;
 mod restarts;
 pub(crate) mod route_errors;
@@ -44,6 +47,7 @@ pub(crate) struct ObservedState {
     pub tasks: TaskObservations,
     pub serving: ServingTasks,
     pub traffic: traffic::Traffic,
+    pub memory: memory::ObservedMemory,
     pub autoscale_limits: autoscale_limits::AutoscaleLimits,
     pub volumes: ObservedVolumes,
     pub node_facts: BTreeMap<NodeId, NodeFacts>,

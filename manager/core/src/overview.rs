@@ -10,6 +10,7 @@
 //! passes, so an open view costs almost nothing, regardless of the number of tasks.
 
 mod autoscale;
+mod capacity;
 mod certificates;
 mod cluster;
 mod explain;
@@ -17,7 +18,9 @@ mod faults;
 mod headline;
 mod identity;
 mod lifecycle;
+mod node_choice;
 mod nodes;
+mod notices;
 mod outage;
 mod problems;
 mod recent_changes;
@@ -25,6 +28,7 @@ mod rollbacks;
 mod route_auth;
 mod routes;
 mod service;
+mod shortfalls;
 mod slot;
 mod slot_causes;
 mod view;
@@ -38,11 +42,13 @@ use swarm_model::{NodeId, Resources, ServiceId, Timestamp};
 
 use crate::store::Store;
 use crate::views::{Change, LeaderView, ObjectId};
+pub use capacity::{CapacityReport, NodeCapacity, ServiceSize};
 pub(crate) use certificates::FOREIGN_SECRET_FAILURE;
 use problems::ProblemSet;
 use recent_changes::RecentChanges;
 pub(crate) use route_auth::auth_failure;
 use service::ServiceDiagnosis;
+pub(crate) use shortfalls::deployment_warnings;
 pub use view::{
     Activity, ClusterOverview, ExcludedNodes, Explanation, Fact, NodeOverview, OverviewView, Problem, Remedy,
     ServiceOverview, ServiceSummary, ServiceUsage, SlotState, Subject,
@@ -67,6 +73,7 @@ pub(crate) struct OverviewCache {
     /// When each current problem was first seen, by problem ID, because some problems have no timestamp of origin.
     problem_start_times: BTreeMap<String, Timestamp>,
     latest: Option<CachedOverview>,
+    node_loss: notices::NodeLossNotice,
     queried_at: Timestamp,
     /// The term of the leader whose observations are cached.
     term: u64,
@@ -152,14 +159,8 @@ impl OverviewCache {
         let mut nodes: Vec<NodeOverview> =
             view.store.nodes().map(|node| self.node_overview(view, node)).collect();
         let mut problems = ProblemSet::collect_problems(view, &self.services, &nodes, &changes, now);
-        for problem in &mut problems.list {
-            problem.since = self
-                .problem_start_times
-                .get(&problem.id)
-                .map_or(problem.since, |started_at| problem.since.min(*started_at));
-        }
-        self.problem_start_times =
-            problems.list.iter().map(|problem| (problem.id.clone(), problem.since)).collect();
+        let mut notices = self.collect_notices(view, now);
+        self.keep_start_times(problems.list.iter_mut().chain(&mut notices));
         problems.list.sort_by(|a, b| (a.since, &a.id).cmp(&(b.since, &b.id)));
         let diagnosis = |diagnosis: &ServiceDiagnosis| ServiceOverview {
             has_problem: problems.has_service(&diagnosis.summarize_service.name),
@@ -189,6 +190,12 @@ impl OverviewCache {
             detail: String::new(),
             largest_free_resources: largest_free_resources(&nodes),
             problems: problems.list,
+            notices,
+            full_nodes: view
+                .store
+                .nodes()
+                .filter_map(|node| notices::nearly_full_notice(view, node, now))
+                .collect(),
             rollbacks: rollbacks::recent_rollbacks(view.store, now),
             activities,
             services,
@@ -202,6 +209,25 @@ impl OverviewCache {
         overview.detail = headline::describe_healthy_parts(&overview, unresponsive)
             + headline::describe_rollbacks(view.store, now).as_str();
         overview
+    }
+
+    fn collect_notices(&mut self, view: &LeaderView<'_>, now: Timestamp) -> Vec<Problem> {
+        self.node_loss.refresh(view, now);
+        let of_nodes = view.store.nodes().flat_map(|node| {
+            notices::oom_notice(view, node, now)
+                .into_iter()
+                .chain(notices::reservation_notice(view, node, now))
+        });
+        of_nodes.chain(self.node_loss.notice.clone()).collect()
+    }
+
+    fn keep_start_times<'a>(&mut self, problems: impl Iterator<Item = &'a mut Problem>) {
+        let known = take(&mut self.problem_start_times);
+        for problem in problems {
+            problem.since =
+                known.get(&problem.id).map_or(problem.since, |started_at| problem.since.min(*started_at));
+            self.problem_start_times.insert(problem.id.clone(), problem.since);
+        }
     }
 
     fn node_overview(&self, view: &LeaderView<'_>, node: &Arc<swarm_model::Node>) -> NodeOverview {
@@ -242,6 +268,6 @@ fn largest_free_resources(nodes: &[NodeOverview]) -> Resources {
         .iter()
         .map(|node| &node.view)
         .filter(|view| view.state == NodeState::Ready && view.node.spec.availability == Availability::Active);
-    let free = open.map(|view| view.node.engine.resources.saturating_sub(view.reserved_resources));
+    let free = open.map(|view| view.node.engine.capacity().saturating_sub(view.reserved_resources));
     free.max_by_key(|free| (free.memory_bytes, free.cpu_nanos)).unwrap_or_default()
 }

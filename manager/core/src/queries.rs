@@ -48,6 +48,7 @@ pub struct QueryInput<'a> {
     pub(crate) table_progress: Box<dyn Fn(NodeId) -> Option<TableProgress> + 'a>,
     /// The sequence number of the last changes that were published to watchers.
     pub(crate) sequence: u64,
+    pub(crate) now: swarm_model::Timestamp,
     /// The cached overview. It is set only for queries that need it.
     pub(crate) overview: Option<&'a OverviewCache>,
 }

@@ -82,6 +82,7 @@ pub fn new_node(number: u128) -> NewNode {
             generic_resources: [].into(),
             devices: [].into(),
             unsupported_limits: Default::default(),
+            memory_limit_bytes: None,
         },
         manager_address: Some(format!("192.168.0.{number}:2377")),
     }

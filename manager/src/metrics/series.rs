@@ -42,11 +42,13 @@ const NODE_GAUGES: &[Gauge<NodeView>] = &[
         Some(matches!(it.manager_status?, ManagerStatus::Leader | ManagerStatus::Reachable).into())
     }),
     ("tasks", "Tasks assigned to the node.", |it| Some(it.tasks.into())),
-    ("cpu_capacity_cores", "CPUs of the node.", |it| Some(it.node.engine.resources.cpu_nanos as f64 / 1e9)),
+    ("cpu_capacity_cores", "CPUs of the node.", |it| Some(it.node.engine.capacity().cpu_nanos as f64 / 1e9)),
     ("cpu_reserved_cores", "CPUs that tasks reserve.", |it| {
         Some(it.reserved_resources.cpu_nanos as f64 / 1e9)
     }),
-    ("memory_capacity_bytes", "Memory of the node.", |it| Some(it.node.engine.resources.memory_bytes as f64)),
+    ("memory_capacity_bytes", "Memory of the node.", |it| {
+        Some(it.node.engine.capacity().memory_bytes as f64)
+    }),
     ("memory_reserved_bytes", "Memory that tasks reserve.", |it| {
         Some(it.reserved_resources.memory_bytes as f64)
     }),

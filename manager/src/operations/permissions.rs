@@ -139,6 +139,7 @@ pub const PERMISSIONS: &[Permission] = &[
     ("Operators/SetScope", Admins, Write, Denied),
     ("Overview/Explain", Readers, Read, Limited),
     ("Overview/Get", Readers, Read, Limited),
+    ("Overview/GetCapacity", Readers, Read, Limited),
     ("Overview/Watch", Readers, Read, Limited),
     ("Raft/Send", Managers, Local, Denied),
     ("Registries/GetAccess", Nodes, Local, Denied),

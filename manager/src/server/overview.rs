@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_manager_core::api::{
-    Activity, ClusterOverview, ExcludedNodes, Explain, Explanation, Fact, GetOverview, NodeOverview,
-    OverviewView, Problem, Remedy, ServiceOverview, SlotState, Subject,
+    Activity, ClusterOverview, ExcludedNodes, Explain, Explanation, Fact, GetCapacity, GetOverview,
+    NodeOverview, OverviewView, Problem, Remedy, ServiceOverview, SlotState, Subject,
 };
 use swarm_model::{Lifecycle, ObjectKind, Principal, TaskId, Timestamp};
 use swarm_proto::convert::WireField;
@@ -77,6 +77,16 @@ impl Overview for OverviewCalls {
             drop(permit);
         });
         Ok(stream_response(views, |view| view))
+    }
+
+    async fn get_capacity(&self, request: Request<v1::GetCapacityRequest>) -> Reply<v1::CapacityReport> {
+        let by = principal(&request)?;
+        let query = match request.into_inner() {
+            v1::GetCapacityRequest { node, .. } if !node.is_empty() => GetCapacity::WithoutNode(node),
+            v1::GetCapacityRequest { name, .. } if !name.is_empty() => GetCapacity::Services(name),
+            _ => GetCapacity::Cluster,
+        };
+        Ok(Response::new(super::capacity::wire_report(self.operations.query(&by, query).await?)))
     }
 
     async fn explain(&self, request: Request<v1::ExplainRequest>) -> Reply<v1::Explanation> {
@@ -193,6 +203,8 @@ fn wire_overview(operations: &Operations, view: &OverviewView) -> v1::ClusterOve
         detail,
         problems,
         rollbacks: _,
+        full_nodes,
+        notices,
         activities,
         services,
         nodes,
@@ -205,6 +217,7 @@ fn wire_overview(operations: &Operations, view: &OverviewView) -> v1::ClusterOve
         verdict: headline.clone(),
         detail: detail.clone(),
         problems: problems.iter().map(wire_problem).collect(),
+        notices: full_nodes.iter().chain(notices).map(wire_problem).collect(),
         under_way: activities.iter().map(wire_activity).collect(),
         services: services.iter().map(wire_service).collect(),
         nodes: nodes.iter().map(|node| wire_node(operations, node, of_service(node))).collect(),

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use swarm_manager_core::api::{ListNodeServices, NodeView};
-use swarm_manager_core::interface::CpuUse;
-use swarm_model::{NodeState, Principal};
+use swarm_manager_core::interface::{CpuUse, Event, MemoryReport, TaskMemory};
+use swarm_model::{NodeState, Principal, TaskId};
 use swarm_proto::v1;
 use tonic::{Request, Response, Status};
 
@@ -21,13 +21,28 @@ const MAX_PATH_BYTES: usize = 4_096;
 impl v1::usage_server::Usage for Operations {
     async fn report_node(&self, request: Request<v1::NodeUsage>) -> Reply<v1::UsageReportResponse> {
         let node = calling_node(&request)?;
-        let usage = request.into_inner();
+        let mut usage = request.into_inner();
         let is_too_large = |disk: &v1::FileSystemUsage| {
             disk.parts.len() > MAX_DISK_PARTS || disk.path.len() > MAX_PATH_BYTES
         };
         if usage.disks.len() > MAX_DISKS || usage.disks.iter().any(is_too_large) {
             return Err(Status::invalid_argument("invalid request: the node's usage report is too large"));
         }
+        let mut report = MemoryReport {
+            total_bytes: usage.memory_total_bytes,
+            used_bytes: usage.memory_used_bytes,
+            ..MemoryReport::default()
+        };
+        match usage.task_memory.take() {
+            Some(list) => report.tasks.extend(list.tasks.into_iter().filter_map(|task| {
+                Some((
+                    task.id.parse::<TaskId>().ok()?,
+                    TaskMemory { bytes: task.bytes, has_anonymous_volumes: Some(task.has_anonymous_volumes) },
+                ))
+            })),
+            None => report.service_means = self.usage.mean_task_memory(node, self.engine.clock().now()),
+        }
+        self.engine.report_use(Event::MemoryReported { node, report });
         self.usage.report_host(node, usage, self.engine.clock().now());
         Ok(Response::new(v1::UsageReportResponse {}))
     }
@@ -51,7 +66,7 @@ impl v1::usage_server::Usage for Operations {
         let measured = services.iter().filter(|(_, usage)| usage.tasks > 0);
         let cpu =
             measured.map(|(id, usage)| (*id, CpuUse { task_count: usage.tasks, cpu_nanos: usage.cpu_nanos }));
-        self.engine.report_cpu(node, cpu.collect());
+        self.engine.report_use(Event::CpuReported { node, services: cpu.collect() });
         self.usage.report(node, services, self.engine.clock().now());
         Ok(Response::new(v1::UsageReportResponse {}))
     }

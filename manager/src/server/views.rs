@@ -216,6 +216,10 @@ pub fn wire_node(view: &NodeView) -> v1::Node {
         reserved: view.reserved_resources.to_wire(),
         reserved_generic_resources: view.generic_reserved.clone(),
         tasks: view.tasks,
+        engine: Some(v1::EngineDescription {
+            resources: view.node.engine.capacity().to_wire(),
+            ..(&view.node.engine).into()
+        }),
         ..view.node.as_ref().into()
     }
 }

@@ -68,6 +68,7 @@ pub fn engine(hostname: &str) -> EngineDescription {
         generic_resources: [].into(),
         devices: [].into(),
         unsupported_limits: Default::default(),
+        memory_limit_bytes: None,
     }
 }
 

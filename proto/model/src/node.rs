@@ -66,6 +66,10 @@ pub struct EngineDescription {
     pub devices: BTreeSet<String>,
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub unsupported_limits: UnsupportedLimits,
+    /// The memory that containers can use, if a cgroup limits them to less than `resources`. It is a separate field
+    /// because managers evict tasks when `resources` shrinks, and an upgrade must move nothing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_limit_bytes: Option<u64>,
 }
 
 /// The cgroup limits that a node's kernel cannot apply. Nodes before state format 15 report none.
@@ -145,5 +149,13 @@ impl Platform {
             "aarch64" => "arm64".to_owned(),
             other => other.to_owned(),
         }
+    }
+}
+
+impl EngineDescription {
+    /// The resources against which new tasks are placed.
+    pub fn capacity(&self) -> Resources {
+        let memory_bytes = self.resources.memory_bytes.min(self.memory_limit_bytes.unwrap_or(u64::MAX));
+        Resources { memory_bytes, ..self.resources }
     }
 }

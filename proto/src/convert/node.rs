@@ -22,6 +22,7 @@ messages! {
         generic_resources: generic_supplies,
         devices: decode_devices,
         unsupported_limits: or_empty,
+        memory_limit_bytes,
     }
     UnsupportedLimits { memory, swap, cpu_quota, cpu_shares, cpuset, pids }
     Platform { os, arch; finish(canonical_platform) }

@@ -8,6 +8,7 @@ mod devices;
 mod kill;
 mod layout;
 mod limits;
+mod memory;
 mod shims;
 mod usage;
 
@@ -22,6 +23,7 @@ use serde::{Deserialize, Serialize};
 pub use devices::{DeviceFilter, DeviceRule};
 pub use layout::{CgroupLayout, Limit};
 pub use limits::{CgroupSetting, cpu_weight};
+pub use memory::MemorySpace;
 pub use shims::{ShimCgroup, join};
 pub use usage::Usage;
 

@@ -19,7 +19,6 @@ use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, Signal, pidfd_getfd, pid
 
 use super::Spawner;
 use super::client::kill_and_wait;
-use super::startup::OOM_SCORE;
 use crate::cgroup::ShimCgroup;
 use crate::sys;
 
@@ -139,8 +138,7 @@ pub fn is_holder_command(arguments: &[OsString]) -> bool {
 
 /// The holder's main function: sleeps until it is killed, or executes the requested subcommand. Stdin is the held file.
 pub fn run_holder(arguments: &[OsString]) -> io::Result<Infallible> {
-    // OOM protection is best effort, because the daemon may lack the privilege.
-    let _ = fs::write("/proc/self/oom_score_adj", OOM_SCORE);
+    crate::process::protect_from_oom_killer();
     if let [title, subcommand @ ..] = arguments
         && !subcommand.is_empty()
     {

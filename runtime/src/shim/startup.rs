@@ -31,9 +31,6 @@ use crate::process::ProcessId;
 use crate::spec::{ContainerSpec, Hooks, OCI_VERSION, WindowSize};
 use crate::sys::{self, Fork, exit_now};
 
-/// The lowest `oom_score_adj` that still allows an OOM kill.
-pub(super) const OOM_SCORE: &str = "-999";
-
 #[derive(Debug)]
 pub struct StartedContainer {
     pub init_pid: Pid,
@@ -103,8 +100,7 @@ fn become_shim() -> io::Result<()> {
     rustix::thread::set_thread_groups(&[])?;
     // As a subreaper, the shim reaps the orphans of the launching process.
     rustix::process::set_child_subreaper(Some(getpid()))?;
-    // OOM protection is best effort, because the daemon may lack the privilege.
-    let _ = fs::write("/proc/self/oom_score_adj", OOM_SCORE);
+    crate::process::protect_from_oom_killer();
     let mut blocked = SigSet::empty();
     for signal in [Signal::SIGCHLD, Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGPIPE] {
         blocked.add(signal);

@@ -20,6 +20,10 @@ pub const RESTORE_LABEL: &str = "swarmctl.maintain.restore";
 pub async fn run(client: &Client, args: DrainArgs) -> Result<()> {
     let DrainArgs { node: name, move_data, detach, dry_run, yes } = args;
     let found = node::get(client, &name).await?;
+    super::capacity::node_loss_warnings(client, &found.id)
+        .await
+        .iter()
+        .for_each(|warning| eprintln!("{warning}"));
     if !move_data {
         let stops_tasks = print_warning(client, &found).await?;
         if stops_tasks && !dry_run && std::io::stdin().is_terminal() {

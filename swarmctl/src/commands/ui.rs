@@ -84,6 +84,7 @@ fn needs_terminal(command: &Command) -> bool {
             command => matches!(command, ComposeCommand::Exec { .. } | ComposeCommand::Run(_)),
         },
         Command::Explain(_)
+        | Command::Capacity(_)
         | Command::Ps(_)
         | Command::Container(_)
         | Command::Inspect(_)

@@ -44,6 +44,13 @@ impl Overview for MockManager {
         Ok(Response::new(Box::pin(tokio_stream::once(Ok(overview())).chain(tokio_stream::pending()))))
     }
 
+    async fn get_capacity(
+        &self,
+        _: Request<v1::GetCapacityRequest>,
+    ) -> Result<Response<v1::CapacityReport>, Status> {
+        Err(Status::unimplemented("top shows no capacity"))
+    }
+
     async fn explain(&self, _: Request<v1::ExplainRequest>) -> Result<Response<v1::Explanation>, Status> {
         Ok(Response::new(v1::Explanation { verdict: "STORY-OF-WEB".to_owned(), ..Default::default() }))
     }

@@ -30,7 +30,7 @@ pub use dependency_graph::render_graph;
 pub use events::{latest_changes, render_history};
 pub use listing::{marked, object_table, query_status, service_links};
 pub use nodes::{node_grid, node_rows, reservation_summary, task_distribution};
-pub use problems::{SeenProblems, operations_in_progress, problem_list};
+pub use problems::{SeenProblems, notice_list, operations_in_progress, problem_list};
 pub use services::service_list;
 pub use slots::{compact_slots, numbered_slots, replica_summary};
 pub use tasks::task_table;

@@ -38,6 +38,12 @@ pub async fn volumes(cluster: ClusterWatcher) -> Result<Vec<v1::Volume>, QueryEr
     Ok(volumes)
 }
 
+pub async fn capacity(cluster: ClusterWatcher) -> Result<Vec<v1::CapacityReport>, QueryError> {
+    let mut client = v1::overview_client::OverviewClient::new(cluster.channel())
+        .max_decoding_message_size(MAX_MESSAGE_BYTES);
+    Ok(vec![cluster.query(client.get_capacity(v1::GetCapacityRequest::default())).await?])
+}
+
 pub async fn routes(cluster: ClusterWatcher) -> Result<Vec<v1::ListedRoute>, QueryError> {
     let mut client =
         v1::routes_client::RoutesClient::new(cluster.channel()).max_decoding_message_size(MAX_MESSAGE_BYTES);

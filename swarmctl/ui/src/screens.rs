@@ -1,6 +1,7 @@
 //! The dashboard's screens. Each screen selects and arranges components.
 
 mod actions;
+mod capacity;
 mod layout;
 mod lists;
 mod log_search;
@@ -16,6 +17,7 @@ use maud::{Markup, html};
 use crate::parts::{LiveElements, RenderContext, StatusMark, headline};
 
 pub use actions::action_screen;
+pub use capacity::capacity_screen;
 pub use layout::document;
 pub use lists::list_screen;
 pub use log_search::log_search_screen;

@@ -15,9 +15,9 @@ use crate::polled::{Fetched, Polled};
 use crate::queries::{self, ListedImage};
 use crate::run_command::CommandRunner;
 use crate::screens::{
-    GettingStarted, Screen, SearchResult, action_screen, document, find, list_results, list_screen,
-    log_search_screen, nodes_screen, object_screen, overview_screen, search_screen, stack_screen,
-    volume_screen,
+    GettingStarted, Screen, SearchResult, action_screen, capacity_screen, document, find, list_results,
+    list_screen, log_search_screen, nodes_screen, object_screen, overview_screen, search_screen,
+    stack_screen, volume_screen,
 };
 use crate::text::Clock;
 use crate::view::{ScreenKind, View};
@@ -45,6 +45,7 @@ pub struct Dashboard {
 #[derive(Default)]
 pub struct ObjectLists {
     volumes: Polled<Vec<v1::Volume>>,
+    capacity: Polled<Vec<v1::CapacityReport>>,
     routes: Polled<Vec<v1::ListedRoute>>,
     images: Polled<Vec<ListedImage>>,
     secrets: Polled<Vec<v1::FileObject>>,
@@ -188,6 +189,9 @@ impl Dashboard {
                     error.reason(),
                 ),
             },
+            ScreenKind::Capacity => {
+                capacity_screen(&ctx, live, &self.poll(&self.lists.capacity, queries::capacity).await)
+            }
             ScreenKind::Volumes => {
                 list_screen(&ctx, live, &self.poll(&self.lists.volumes, queries::volumes).await)
             }

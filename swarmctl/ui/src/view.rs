@@ -13,6 +13,7 @@ const URL_ESCAPED_CHARS: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.')
 pub enum ScreenKind {
     Overview,
     Nodes,
+    Capacity,
     Volumes,
     Routes,
     Images,
@@ -125,6 +126,7 @@ impl View {
         let screen = match parts[..] {
             [] => ScreenKind::Overview,
             ["nodes"] => ScreenKind::Nodes,
+            ["capacity"] => ScreenKind::Capacity,
             ["volumes"] => ScreenKind::Volumes,
             ["routes"] => ScreenKind::Routes,
             ["images"] => ScreenKind::Images,

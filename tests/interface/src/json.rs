@@ -23,6 +23,7 @@ pub const COMMANDS: &[(&str, &str)] = &[
     ("context show", "viewer"),
     ("context show", "socket"),
     ("events", "--since 0 --limit 1000"),
+    ("capacity", ""),
     ("explain", "service unplaced"),
     ("explain", "service web"),
     ("explain", "task web.1"),

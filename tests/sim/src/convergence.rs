@@ -135,8 +135,11 @@ impl World {
             let task = tasks().next().filter(|_| tasks().all(|task| self.is_task_running(task)))?;
             let nodes = || self.committed.nodes.values();
             let max_count = nodes().map(|node| on(node)).max()?;
-            let target =
-                nodes().find(|node| on(node) + 2 <= max_count && self.fits_on_node(service, task, node))?;
+            let target = nodes().find(|node| {
+                on(node) + 2 <= max_count
+                    && self.fits_on_node(service, task, node)
+                    && !self.may_lack_memory(service, node)
+            })?;
             Some(format!(
                 "{} has {max_count} tasks on one node and {} on {}",
                 service.spec.name,
@@ -276,11 +279,12 @@ fn is_updating(service: &Service) -> bool {
     matches!(state, Some(UpdateState::Updating | UpdateState::RollbackStarted))
 }
 
-/// Whether the service's tasks may be moved: no update, data or stop-first order prevents it.
+/// Whether the service's tasks may be moved: no update, data, kept files or stop-first order prevents it.
 fn can_rebalance(service: &Service) -> bool {
     let state = service.update.as_ref().map(|update| update.state);
     matches!(state, None | Some(UpdateState::Completed | UpdateState::RollbackCompleted))
         && update_order(&service.spec, &service.spec.update) == UpdateOrder::StartFirst
+        && !service.spec.task.restart.in_place
         && service.spec.task.container.mounts.iter().all(|mount| mount.read_only || is_tmpfs(&mount.kind))
 }
 

@@ -28,6 +28,7 @@ mod leases;
 mod maintenance;
 mod manager;
 mod members;
+mod memory_reports;
 mod mutation;
 pub mod mutation_search;
 mod network;
@@ -122,6 +123,7 @@ impl World {
         }
         self.start_workload();
         self.start_faults();
+        self.report_memory();
         self.run_for(self.scenario.fault_duration);
         if self.scenario.shared_storage {
             self.isolate_volume_owner();

@@ -27,6 +27,7 @@ pub enum RngStream {
     Outages = 16,
     Script = 17,
     Workload = 18,
+    Memory = 19,
 }
 
 #[derive(Debug)]

@@ -47,6 +47,7 @@ pub fn engine(host: usize) -> EngineDescription {
         },
         devices: [].into(),
         unsupported_limits: Default::default(),
+        memory_limit_bytes: None,
     }
 }
 

@@ -21,6 +21,7 @@ use super::scenario::Scenario;
 use super::streams::SessionStream;
 use super::trace::Trace;
 use super::{Violation, specs};
+use crate::memory_reports::MemoryReports;
 use crate::workload::Workload;
 
 #[derive(Debug)]
@@ -106,6 +107,7 @@ pub enum SimEvent {
     },
     OperatorAction,
     WorkloadTick,
+    ReportMemory,
     DeliverRequest {
         manager: usize,
         id: RequestId,
@@ -164,6 +166,7 @@ pub struct World {
     pub lease_requests: BTreeMap<RequestId, LeaseRequest>,
     pub operator: Operator,
     pub workload: Workload,
+    pub memory: MemoryReports,
     /// Whether faults are injected and the random operator acts.
     pub faults_enabled: bool,
     /// For each term, the index and incarnation of the manager that reported itself as leader.
@@ -213,6 +216,7 @@ impl World {
             lease_requests: BTreeMap::new(),
             operator: Operator::new(rng(RngStream::Operator)),
             workload: Workload::new(seed),
+            memory: MemoryReports::new(seed),
             faults_enabled: false,
             leaders: BTreeMap::new(),
             committed: Rc::default(),
@@ -335,6 +339,7 @@ impl World {
             SimEvent::OperatorAction => self.run_operator_action(),
             SimEvent::DeliverRequest { manager, id } => self.deliver_request(manager, id),
             SimEvent::WorkloadTick => self.tick_workload(),
+            SimEvent::ReportMemory => self.report_memory(),
             SimEvent::InjectFault => self.inject_fault(),
             SimEvent::EndFault(repair) => self.repair_fault(repair),
             SimEvent::InjectHostFault => self.inject_host_fault(),

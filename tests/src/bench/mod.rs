@@ -20,6 +20,7 @@ pub mod network;
 pub mod node_loss;
 pub mod overview;
 pub mod peer_distribution;
+pub mod placement;
 pub mod preview;
 pub mod ready;
 pub mod scheduler;

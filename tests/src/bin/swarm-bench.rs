@@ -4,8 +4,8 @@ use clap::{Parser, Subcommand};
 use swarm_runtime::allocator::Allocator;
 use swarm_tests::bench::{
     backup, balance, build, commit, dashboard, docker_api, exec, failover, fleet, idle, ingress, logs, moves,
-    network, node_loss, overview, peer_distribution, preview, ready, scheduler, secret, shop, start, store,
-    submit, undo, up, volume, wake,
+    network, node_loss, overview, peer_distribution, placement, preview, ready, scheduler, secret, shop,
+    start, store, submit, undo, up, volume, wake,
 };
 use tracing_subscriber::EnvFilter;
 
@@ -24,6 +24,8 @@ struct Arguments {
 enum Benchmark {
     /// Placements per second over 1,000, 10,000 and 100,000 nodes, on one core
     Scheduler(scheduler::Options),
+    /// How full a cluster gets before a node runs out of memory, against task counts and the scoring of Kubernetes
+    Placement(placement::Options),
     /// Time and memory that real containers take to start; `runc` and `crun` beside it (root)
     Start(start::Options),
     /// Log entries applied per second, and writes acknowledged from disk per second
@@ -104,6 +106,7 @@ fn main() -> anyhow::Result<()> {
     }
     let report = match &arguments.benchmark {
         Benchmark::Scheduler(options) => scheduler::run(options)?,
+        Benchmark::Placement(options) => placement::run(options)?,
         Benchmark::Start(options) => start::run(options)?,
         Benchmark::Store(options) => store::run(options)?,
         Benchmark::Fleet(options) => fleet::run(options)?,

@@ -34,3 +34,33 @@ fn memory_processes_and_cpu_are_limited() {
     assert!((5..100).contains(&used), "{used} ticks of 200: {spun:?}");
     cluster.finish();
 }
+
+#[test]
+fn a_reservation_protects_its_task_when_the_node_runs_out_of_memory() {
+    let mut cluster = Cluster::start(1).with_busybox();
+    let parent = cluster.cgroup_parent(1);
+    let limit = |path: String, value: &str| std::fs::write(format!("/sys/fs/cgroup/{path}"), value);
+    let _ = limit(format!("memory/{parent}/memory.swappiness"), "0")
+        .or_else(|_| limit(format!("{parent}/memory.swap.max"), "0"));
+    limit(format!("memory/{parent}/memory.limit_in_bytes"), "256M")
+        .or_else(|_| limit(format!("{parent}/memory.max"), "256M"))
+        .unwrap();
+    cluster.restart_daemon(1);
+    let create = "service create -d --init --restart-condition none";
+    cluster.ctl_ok(&format!("{create} --name idle busybox:1 sleep 600"));
+    let idle = cluster.pid(&cluster.wait_running("idle", 1)[0].id);
+    let hold = "/bin/busybox dd if=/dev/zero bs=150M count=1 | sleep 600";
+    cluster.ctl_ok(&format!("{create} --name db --reserve-memory 180m busybox:1 sh -c '{hold}'"));
+    cluster.wait_stdout("capacity db --format json", |text| {
+        let report: serde_json::Value = serde_json::from_str(text).unwrap_or_default();
+        report["Services"][0]["UsedBytes"].as_u64() >= Some(150 << 20)
+            && report["Nodes"][0]["TotalBytes"] == 256 << 20
+    });
+    assert_eq!(std::fs::read_to_string(format!("/proc/{idle}/oom_score_adj")).unwrap(), "704\n");
+
+    cluster.ctl_ok(&format!("{create} --name hog busybox:1 /bin/busybox tail /dev/zero"));
+    cluster.wait_text(1, "status", 1, "the kernel killed hog.1");
+    assert_eq!((cluster.running("db").len(), cluster.running("idle").len()), (1, 1));
+    cluster.ctl("node drain --dry-run node-1").assert_stderr("one task of db would not fit");
+    cluster.finish();
+}

@@ -59,7 +59,7 @@ const ALLOWED_ARCH_SYSCALLS: &[libc::c_long] = &[38];
 pub fn enter(namespace: OwnedFd, log_directory: &Path) -> anyhow::Result<()> {
     setns(namespace, CloneFlags::CLONE_NEWNET).context("cannot enter the network namespace")?;
     rustix::thread::set_name(c"swarm-ingress").context("cannot set the process name")?;
-    reset_oom_score().context("cannot reset oom_score_adj")?;
+    lower_oom_score().context("cannot set oom_score_adj")?;
     set_limit(Resource::Data, MAX_MEMORY_BYTES).context("cannot limit memory")?;
     set_limit(Resource::Nofile, MAX_OPEN_FILES).context("cannot limit open files")?;
     set_limit(Resource::Core, 0).context("cannot disable core dumps")?;
@@ -74,8 +74,9 @@ pub fn enter(namespace: OwnedFd, log_directory: &Path) -> anyhow::Result<()> {
     restrict_system_calls().context("cannot install the seccomp filter")
 }
 
-fn reset_oom_score() -> std::io::Result<()> {
-    match fs::write("/proc/self/oom_score_adj", "0") {
+/// Makes the kernel kill the proxy after all tasks.
+fn lower_oom_score() -> std::io::Result<()> {
+    match fs::write("/proc/self/oom_score_adj", "-998") {
         // Lowering the score needs CAP_SYS_RESOURCE. The process then has no OOM protection anyway.
         Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => Ok(()),
         result => result,

@@ -145,6 +145,12 @@ fn start_container(
     let name = container_name(assignment);
     // Registers the task's volumes before the start, so that a volume copy in progress knows about the new writer.
     containers.node.tasks.upsert(task, |local| local.apply_assignment(assignment, &containers.node.config));
+    if container.oom_score_adj == 0 {
+        spec.oom_score_adj = containers
+            .node
+            .memory
+            .initial_score(assignment.spec.reservations.memory_bytes, &containers.node.tasks);
+    }
     let volumes = assignment.spec.container.volumes().map(str::to_owned).collect();
     let start_guard = containers.storage.locks().mark_starting(volumes);
     state_writer::write_task(&containers.node, task);

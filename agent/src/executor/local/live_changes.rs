@@ -20,6 +20,8 @@ pub(super) fn apply_settings(node: Arc<LocalNode>, data_path: Arc<DataPath>, ass
         let (task, version) = (assignment.task, assignment.settings_version);
         let apply = async {
             let container = node.tasks.container(task).ok_or("the container has exited")?;
+            node.tasks
+                .with_task(task, |local| local.reserved_bytes = assignment.spec.reservations.memory_bytes);
             let network = data_path.ready_network().await?;
             let work = move || {
                 let limits = container.set_resources(&runtime_resources(&assignment));

@@ -34,6 +34,7 @@ pub(super) struct LocalNode {
     /// Cancelled when the agent stops, which aborts all waiting operations.
     pub stopping: CancellationToken,
     pub task_tracker: TaskTracker,
+    pub memory: super::memory_guard::MemoryGuard,
 }
 
 impl LocalNode {

@@ -83,6 +83,9 @@ pub(super) struct LocalTask {
     /// An operator's signal for the next stop.
     pub stop_signal: Option<Signal>,
     pub is_killed: bool,
+    /// The memory reservation. Set from just before the task's start until its exit.
+    pub reserved_bytes: u64,
+    pub has_own_oom_score: bool,
     pub probes: BTreeMap<ProbeKind, CancellationToken>,
 }
 
@@ -99,6 +102,8 @@ impl LocalTask {
         };
         self.volumes = assignment.spec.container.mounts.iter().filter_map(volume).collect();
         self.disk_limit_bytes = assignment.spec.limits.disk_bytes;
+        self.reserved_bytes = assignment.spec.reservations.memory_bytes;
+        self.has_own_oom_score = assignment.spec.container.oom_score_adj != 0;
     }
 
     /// Releases the task's resources after its container has exited or failed to start.
@@ -106,6 +111,7 @@ impl LocalTask {
         (self.container, self.image, self.membership) = (None, None, None);
         (self.docker_socket, self.stop_signal) = (None, None);
         self.volumes.clear();
+        self.reserved_bytes = 0;
     }
 }
 

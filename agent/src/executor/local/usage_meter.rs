@@ -6,12 +6,14 @@
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use swarm_proto::v1::file_system_usage::{Kind, Part};
-use swarm_proto::v1::{FileSystemUsage, NodeUsage};
+use swarm_proto::v1::{FileSystemUsage, NodeUsage, TaskMemoryList, task_memory_list};
+use tokio::sync::Notify;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::LocalNode;
@@ -19,6 +21,9 @@ use super::directory_sizes::{DataDirectories, DirectorySizes, SizeTotals};
 use crate::manager_connections::Managers;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(15);
+const MEMORY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A change of the used memory by this share is reported at once.
+const NOTABLE_CHANGE_PERCENT: u64 = 3;
 /// How long a report waits for a running scan.
 const SCAN_WAIT: Duration = Duration::from_secs(2);
 
@@ -29,10 +34,12 @@ pub(super) struct UsageMeter {
     sizes: Mutex<DirectorySizes>,
     /// The result of the last finished scan.
     totals: Mutex<Option<SizeTotals>>,
+    node: Weak<LocalNode>,
+    memory_changed: Notify,
 }
 
 impl UsageMeter {
-    pub fn new(node: &LocalNode) -> Arc<Self> {
+    pub fn new(node: &Arc<LocalNode>) -> Arc<Self> {
         let directories = DataDirectories {
             agent: node.config.directory.clone(),
             image_layers: node.images.layers_directory().to_owned(),
@@ -40,7 +47,14 @@ impl UsageMeter {
             manager: node.config.manager_disk.as_ref().map(|(directory, _)| directory.clone()),
         };
         let (sizes, totals) = Default::default();
-        Arc::new(Self { directories, managers: node.managers.clone(), sizes, totals })
+        Arc::new(Self {
+            directories,
+            managers: node.managers.clone(),
+            sizes,
+            totals,
+            node: Arc::downgrade(node),
+            memory_changed: Notify::new(),
+        })
     }
 
     pub async fn run(self: Arc<Self>, stopping: CancellationToken) {
@@ -53,13 +67,65 @@ impl UsageMeter {
                     scan = None;
                 }
                 self.report().await;
-                tokio::time::sleep(REPORT_INTERVAL).await;
+                let next_scan = Instant::now() + REPORT_INTERVAL;
+                while Instant::now() < next_scan
+                    && tokio::time::timeout_at(next_scan, self.memory_changed.notified()).await.is_ok()
+                {
+                    self.report().await;
+                }
             }
         };
         tokio::select! {
             () = report_forever => {}
             () = stopping.cancelled() => {}
         }
+    }
+
+    /// Keeps the OOM scores current, and causes an early report if the memory use or the containers have changed.
+    pub async fn watch_memory(self: Arc<Self>, node: Arc<LocalNode>) {
+        let (mut reported_bytes, mut reported_tasks, mut previous_tasks) =
+            (0, BTreeSet::new(), BTreeSet::new());
+        while tokio::time::timeout(MEMORY_CHECK_INTERVAL, node.stopping.cancelled()).await.is_err() {
+            let worker = Arc::clone(&node);
+            let check = tokio::task::spawn_blocking(move || {
+                worker.memory.refresh(&worker.tasks);
+                worker.memory.host.measure()
+            });
+            let Ok(Some(memory)) = check.await else { continue };
+            // New containers count from the next check, when they have had time to allocate their memory.
+            let tasks = std::mem::replace(
+                &mut previous_tasks,
+                node.tasks.filter_map(|id, it| it.container.as_ref().map(|_| id)),
+            );
+            if tasks != reported_tasks
+                || memory.used_bytes.abs_diff(reported_bytes)
+                    >= memory.total_bytes / 100 * NOTABLE_CHANGE_PERCENT
+            {
+                (reported_bytes, reported_tasks) = (memory.used_bytes, tasks);
+                self.memory_changed.notify_one();
+            }
+        }
+    }
+
+    fn read_memory(&self) -> Option<NodeUsage> {
+        let node = self.node.upgrade()?;
+        let containers: Vec<_> = node.tasks.filter_map(|id, it| Some((id, it.container.clone()?)));
+        let host = node.memory.host.clone();
+        drop(node);
+        let tasks = containers.iter().filter_map(|(id, it)| {
+            Some(task_memory_list::Task {
+                id: id.to_string(),
+                bytes: it.unreclaimable_bytes().ok()?,
+                has_anonymous_volumes: it.has_private_mounts(),
+            })
+        });
+        let (task_memory, memory) = (Some(TaskMemoryList { tasks: tasks.collect() }), host.measure()?);
+        Some(NodeUsage {
+            memory_total_bytes: memory.total_bytes,
+            memory_used_bytes: memory.used_bytes,
+            task_memory,
+            disks: Vec::new(),
+        })
     }
 
     /// Measures the directories that a prune changes, and reports at once.
@@ -88,8 +154,6 @@ impl UsageMeter {
     }
 
     fn read_usage(&self) -> NodeUsage {
-        let memory = std::fs::read_to_string("/proc/meminfo").ok().and_then(|text| parse_memory(&text));
-        let (memory_used_bytes, memory_total_bytes) = memory.unwrap_or_default();
         let DataDirectories { agent, volumes, manager, .. } = &self.directories;
         let (totals, mut devices) = (self.totals.lock().clone(), BTreeSet::new());
         let disks = [agent, volumes].into_iter().chain(manager).filter_map(|path| {
@@ -98,7 +162,7 @@ impl UsageMeter {
             let parts = totals.as_ref().map(|totals| parts_of(totals, device, disk.used_bytes));
             Some(FileSystemUsage { parts: parts.unwrap_or_default(), ..disk })
         });
-        NodeUsage { memory_total_bytes, memory_used_bytes, disks: disks.collect() }
+        NodeUsage { disks: disks.collect(), ..self.read_memory().unwrap_or_default() }
     }
 }
 
@@ -126,26 +190,9 @@ fn parts_of(totals: &SizeTotals, device: u64, used_bytes: u64) -> Vec<Part> {
     Kind::ALL.map(part).to_vec()
 }
 
-/// Returns the used and total bytes from the text of `/proc/meminfo`.
-fn parse_memory(text: &str) -> Option<(u64, u64)> {
-    let field = |name: &str| {
-        let value = text.lines().find_map(|line| line.strip_prefix(name))?;
-        value.split_whitespace().next()?.parse::<u64>().ok()?.checked_mul(1024)
-    };
-    let total = field("MemTotal:")?;
-    Some((total.saturating_sub(field("MemAvailable:")?), total))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn reclaimable_memory_does_not_count_as_used() {
-        let text = "MemTotal:  8 kB\nMemFree:  1 kB\nMemAvailable:  6 kB\n";
-        assert_eq!(parse_memory(text), Some((2_048, 8_192)));
-        assert_eq!(parse_memory("MemTotal:  8 kB\n"), None);
-    }
 
     #[test]
     fn the_parts_of_a_file_system_add_up_to_its_used_space() {

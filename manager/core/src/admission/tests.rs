@@ -54,6 +54,7 @@ impl Fixture {
     pub fn admit_any(&mut self, command: AnyCommand) -> Result<AdmissionDecision, ApiError> {
         let ids = &mut self.ids;
         command.admit(&mut Admission {
+            try_placement: &|_, _| Vec::new(),
             store: &self.store,
             committed_store: &self.store,
             now: Timestamp::from_micros(5),

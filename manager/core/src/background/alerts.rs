@@ -130,8 +130,12 @@ impl Alerts {
         let (state, elapsed) = (receiver_state(cluster), now.since(self.elected_at));
         let changes =
             tracker.compute_changes(&AlertInputs::from_overview(overview), state.announced, elapsed);
-        let alerts =
-            outbox.next_alerts(state, changes, overview.problems.iter().chain(&overview.rollbacks), elapsed);
+        let alerts = outbox.next_alerts(
+            state,
+            changes,
+            overview.problems.iter().chain(&overview.rollbacks).chain(&overview.full_nodes),
+            elapsed,
+        );
         if !alerts.is_empty() {
             queue.start(Work::SendAlerts(AlertBatch { cluster: Arc::clone(cluster), alerts }), now);
         }

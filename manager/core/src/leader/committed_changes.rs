@@ -44,6 +44,7 @@ impl Leader {
                 self.dispatcher.service_forgotten(*service);
                 self.planner.service_forgotten(*service, store);
                 self.observed.restart_counts.remove(service);
+                self.observed.memory.services.remove(service);
                 self.timers.set(Timer::Service(*service), None);
             }
             StoreChange::TaskCreated(id) => {
@@ -144,6 +145,7 @@ impl Leader {
         self.observed.node_facts.remove(&node.id);
         self.observed.volumes.forget_node(node.id);
         self.observed.traffic.forget_node(node.id);
+        self.observed.memory.forget_node(node.id);
         self.planner.node_removed(node.id, &mut self.observed, cx.store);
         self.transitions = ClusterTransitions::ALL_DIRTY;
         cx.store.tasks_on_node(node.id).for_each(|task| self.refresh_serving(task.id, cx));

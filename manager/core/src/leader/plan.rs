@@ -12,6 +12,7 @@ mod changes;
 mod dependencies;
 mod dirty_slots;
 mod emit;
+mod free_capacity;
 mod inherited_ports;
 mod moves;
 mod node_condition;
@@ -43,7 +44,7 @@ use dependencies::WaitingDependants;
 use dirty_slots::DirtySlots;
 pub(crate) use moves::drain_moves;
 use pending_addresses::PendingAddresses;
-pub(super) use rebalance::{FIRST_REBALANCE_DELAY, REBALANCE_INTERVAL};
+pub(super) use rebalance::REBALANCE_INTERVAL;
 use sleep::Sleepers;
 use stop_order::StoppingDependants;
 
@@ -133,6 +134,7 @@ pub(crate) struct Planner {
     waiting_dependants: WaitingDependants,
     stopping_dependants: StoppingDependants,
     sleepers: Sleepers,
+    capacity_moves: free_capacity::CapacityMoves,
 }
 
 impl Planner {

@@ -11,7 +11,7 @@ use swarm_model::{
 use super::faulty_nodes::{FAULT_CHECK_INTERVAL, has_traffic_fault};
 use super::timers::Timer;
 use super::{Context, Leader, heartbeat_period};
-use crate::interface::{CloseReason, Effect, SessionId};
+use crate::interface::{CloseReason, Effect, MemoryReport, SessionId};
 use crate::observed::fleet::{AgentContact, Liveness};
 use crate::observed::{ObservedState, StatusChange};
 use crate::store::Store;
@@ -181,6 +181,12 @@ impl Leader {
         }
     }
 
+    pub fn on_memory_report(&mut self, node: NodeId, report: &MemoryReport, cx: &Context<'_>) {
+        let services = self.observed.memory.record(node, report, cx.store, cx.now);
+        self.observed.measure_shortage(node, cx.store, cx.now);
+        self.planner.memory_reported(node, services, &self.observed.memory, cx.now);
+    }
+
     fn on_traffic(&mut self, node: NodeId, entries: Vec<RouteTraffic>, cx: &Context<'_>) {
         self.dispatcher.start_routes();
         for service in self.observed.traffic.record_requests(node, entries, cx.store, cx.now) {
@@ -262,6 +268,7 @@ impl Leader {
         // A task cannot have run for longer than it has existed, whatever its agent reports.
         status.run_duration = status.run_duration.map(|ran| ran.min(cx.now.since(task.created_at)));
         self.observed.count_restarts_in_place(task, &status);
+        self.observed.record_oom_kill(task, &status, store, cx.now);
         let known = self.observed.tasks.get(id).map(|it| &it.status);
         let (awaited_ports, are_ports_new) =
             (known.is_some_and(TaskStatus::awaits_ports), known.is_some_and(|it| it.ports != status.ports));

@@ -25,7 +25,7 @@ pub(crate) enum Timer {
     FaultyNodes,
     /// The periodic reconciliation of all services is due.
     Sweep,
-    /// Unevenly placed tasks may be moved.
+    /// Tasks may be moved, to spread them or to free capacity.
     Rebalance,
     Autoscale,
     /// Idle services may fall asleep.

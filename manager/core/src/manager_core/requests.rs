@@ -14,7 +14,7 @@ use crate::manager_core::ManagerCore;
 use crate::manager_core::pending_proposals::ProposalOrigin;
 use crate::manager_core::reads::PendingRead;
 use crate::observed::volumes::ObservedVolumes;
-use crate::overview::OverviewCache;
+use crate::overview::{OverviewCache, deployment_warnings};
 use crate::queries::{AnyResponse, QueryInput, file_view, network_view, stack_view};
 use crate::store::format_versions::{GatedFeature, strip_unsupported};
 use crate::store::{Action, Payload, Store};
@@ -155,6 +155,17 @@ impl ManagerCore {
                 leader.map_or_else(Vec::new, |leader| leader.observed.programs_on_port(port, &self.store))
             },
             has_started: &|task| leader.is_none_or(|leader| leader.observed.tasks.may_have_started(task)),
+            try_placement: &|stack, store| {
+                leader.map_or_else(Vec::new, |leader| {
+                    deployment_warnings(
+                        stack,
+                        caller.scope().is_some(),
+                        store,
+                        (&leader.observed, leader.planner.state()),
+                        self.now,
+                    )
+                })
+            },
             volume_reports: leader.map_or(&nothing, |leader| &leader.observed.volumes),
             raft_status: &self.raft_status,
             claims: &self.pending_writes.claims,
@@ -312,7 +323,7 @@ impl ManagerCore {
         let leader = self.leader_view(store);
         let table_progress = Box::new(|node| self.leader.as_ref()?.dispatcher.table_progress(node));
         let sequence = self.change_tracker.sequence();
-        QueryInput { store, leader, table_progress, sequence, overview }
+        QueryInput { store, leader, table_progress, sequence, now: self.now, overview }
     }
 
     pub(super) fn refresh_overview(&mut self) {
@@ -349,6 +360,7 @@ impl ManagerCore {
             | Event::SessionClosed { .. }
             | Event::CertificateExpired { .. }
             | Event::WorkFinished { .. }
+            | Event::MemoryReported { .. }
             | Event::CpuReported { .. } => {}
         }
     }

@@ -27,6 +27,7 @@ pub(crate) struct NodeFacts {
     /// The host programs that listen on ports of the node.
     pub listening_programs: BTreeMap<HostPort, String>,
     pub encryption: Option<EncryptionReport>,
+    pub memory_shortage: Option<super::oom_kills::MemoryShortage>,
     /// The last health report in the current session.
     pub health: Option<super::node_health::ReceivedHealth>,
     /// The time until which the leader treats the node as faulty, as decided in `leader/faulty_nodes.rs`.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use swarm_model::{Service, Task, TaskStatus, Timestamp};
+use swarm_model::{NodeId, Service, Task, TaskStatus, Timestamp};
 
 use crate::observed::Crash;
 use crate::observed::traffic::CanarySample;
@@ -23,6 +23,8 @@ pub struct ServiceInput<'a> {
     pub dependency_waits: DependencyWaits,
     /// The nodes that may run the service's tasks. Empty unless the service is global.
     pub global_slots: GlobalSlots,
+    /// For the nodes of `tasks`, the values of the service's spread labels, outermost first.
+    pub spread_labels: BTreeMap<NodeId, Vec<&'a str>>,
     /// Whether a sidecar of this service has data, which it can use only on the nodes of this service's tasks.
     pub has_sidecar_data: bool,
     /// The request statistics of the current canary step. `None` until the new version has received a request.
@@ -140,6 +142,6 @@ pub enum NodeCondition {
     /// The node is ready, but no longer meets the task's placement rules (see [`super::placement_rules`]) or has become
     /// too small for the task.
     Mismatch,
-    /// The task may stay, but should move to a node that runs fewer tasks of its service.
+    /// The task may stay, but should move to spread its service or to free capacity.
     Crowded,
 }

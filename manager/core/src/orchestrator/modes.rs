@@ -25,9 +25,7 @@ pub(super) fn drop_surplus_slots(
     builder: &mut PlanBuilder<'_>,
 ) {
     let dropped = match input.service.spec.mode {
-        ServiceMode::Replicated { replicas } => {
-            replicated::surplus_slots(slots, replicas, input.service, builder)
-        }
+        ServiceMode::Replicated { replicas } => replicated::surplus_slots(slots, replicas, input, builder),
         ServiceMode::Global => global::surplus_slots(slots, &input.global_slots),
         ServiceMode::ReplicatedJob { completions, .. } => {
             slots.iter().map(|slot| slot.number).filter(|number| *number > completions).collect()

@@ -9,6 +9,7 @@ use swarm_model::{
     StackState, Task, TaskId, TaskState, format_size,
 };
 
+use super::node_choice::placement_fact;
 use super::service::ServiceDiagnosis;
 use super::slot::SlotCause;
 use super::view::{ClusterOverview, ExcludedNodes, Explanation, Fact, Problem, Subject};
@@ -19,6 +20,7 @@ use crate::views::{ApiError, EventView, LeaderView, ResourceKind, TaskView, look
 
 const MAX_LISTED_TASKS: usize = 50;
 const MAX_LISTED_EVENTS: usize = 30;
+const MAX_EXPLAINED_PLACEMENTS: usize = 3;
 /// The maximum number of finished tasks that are listed per slot. The last one is the most informative.
 const MAX_FINISHED_PER_SLOT: usize = 2;
 
@@ -186,6 +188,7 @@ impl OverviewCache {
         fact("restarts", restarts);
         let in_place = task_view.status.restarts.map(|it| it.count.to_string()).unwrap_or_default();
         fact("restarts in place", in_place);
+        facts.extend(placement_fact(view, task));
         let waits = task.is_live() && task.node.is_none();
         let task_name = format!("{name}.{}", task.slot);
         Explanation {
@@ -219,7 +222,7 @@ impl OverviewCache {
             (_, NodeState::Unknown) => "not heard of yet".to_owned(),
             (_, NodeState::Down) => "away".to_owned(),
         };
-        let Resources { cpu_nanos, memory_bytes } = node.engine.resources;
+        let Resources { cpu_nanos, memory_bytes } = node.engine.capacity();
         let cpu = format!(
             "{:.1} of {:.1} CPU",
             nanos_to_cpus(node_view.reserved_resources.cpu_nanos),
@@ -377,6 +380,12 @@ fn service_facts(
         Fact::new("job", summary.map_or_else(String::new, |summary| summary.job_status.clone())),
     ];
     facts.retain(|fact| !fact.is_empty());
+    facts.extend(
+        view.store
+            .tasks_of_service(service.id)
+            .filter_map(|task| placement_fact(view, task))
+            .take(MAX_EXPLAINED_PLACEMENTS),
+    );
     facts.extend(reasons.map(|reason| Fact::new("managers say", reason)));
     facts
 }

@@ -206,7 +206,7 @@ impl<'a> SlotAssessor<'a> {
     fn last_crash(&self, task: &Task) -> Option<SlotFinding> {
         let crash = self.view.observed.tasks.get(task.id)?.crash?;
         let cause = if crash.restarts.last_oom_killed {
-            SlotCause::OutOfMemory { limit_bytes: self.service.task_spec(task.revision)?.limits.memory_bytes }
+            self.oom_cause(task)
         } else {
             SlotCause::Failed(wording::single_line(&crash_reason(&crash).summary()))
         };
@@ -294,11 +294,21 @@ impl<'a> SlotAssessor<'a> {
         Some(SlotFinding { is_repeated: count > 1 || task.restarts > 1, ..SlotFinding::new(cause, since) })
     }
 
+    fn oom_cause(&self, task: &Task) -> SlotCause {
+        let shortage = task.node.and_then(|node| self.view.observed.memory_shortage(node));
+        match self.service.task_spec(task.revision).and_then(|spec| spec.limits.memory_bytes) {
+            Some(_) if shortage.is_some_and(|it| it.killed.contains_key(&task.id)) => {
+                SlotCause::Failed("killed because the node ran out of memory".to_owned())
+            }
+            limit_bytes => SlotCause::OutOfMemory { limit_bytes },
+        }
+    }
+
     fn failure_cause(&self, task: &Task, end: &Outcome) -> Option<SlotCause> {
         let always_restarts = self.service.spec.task.restart.condition == RestartCondition::Any;
-        let limit = || self.service.task_spec(task.revision)?.limits.memory_bytes;
+
         match end.state {
-            TaskState::Failed if end.oom_killed => Some(SlotCause::OutOfMemory { limit_bytes: limit() }),
+            TaskState::Failed if end.oom_killed => Some(self.oom_cause(task)),
             TaskState::Failed => Some(SlotCause::Failed(wording::single_line(&end.summary()))),
             TaskState::Rejected => Some(SlotCause::Rejected {
                 reason: wording::single_line(&end.reason),

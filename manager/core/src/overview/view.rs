@@ -29,6 +29,10 @@ pub struct ClusterOverview {
     pub problems: Vec<Problem>,
     /// Recent automatic rollbacks. The webhook announces them, but they are not problems: the previous revision runs.
     pub rollbacks: Vec<Problem>,
+    /// Notices about nodes whose memory is nearly full. The webhook announces them, but they are not problems.
+    pub full_nodes: Vec<Problem>,
+    /// The other notices, which are only displayed.
+    pub notices: Vec<Problem>,
     pub activities: Vec<Activity>,
     /// The services, sorted by name.
     pub services: Vec<ServiceOverview>,

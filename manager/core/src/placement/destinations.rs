@@ -252,7 +252,7 @@ impl<'a> MovePlanner<'a> {
             }
         }
         if !services.is_empty()
-            && !needs.resources.saturating_add(load.resources).fits_in(to.engine.resources)
+            && !needs.resources.saturating_add(load.resources).fits_in(to.engine.capacity())
         {
             return Err(format!(
                 "{hostname} has insufficient CPU or memory for the reservations of the services \

@@ -45,8 +45,12 @@ pub(crate) struct PlanState {
     awaiting_start: BTreeSet<ServiceId>,
     /// The services whose waiting tasks are to be placed again.
     pub services_to_retry: BTreeSet<ServiceId>,
-    /// The tasks that are moving off a node with too many replicas of their service, each with the start time.
+    /// The tasks that are moving to spread their service or to free capacity, each with the start time.
     pub rebalancing_tasks: BTreeMap<TaskId, Timestamp>,
+    /// The tasks that such a move created or failed to replace, each with the time of the move.
+    pub moved_tasks: BTreeMap<TaskId, Timestamp>,
+    /// The service for which tasks are moving off a node.
+    pub awaiting_moves: Option<ServiceId>,
     /// The next service to check for unevenly spread replicas. `None` starts from the first service.
     pub rebalance_cursor: Option<ServiceId>,
     /// Each service's planned actions that did not fit in a log entry. A change to the service discards them.
@@ -87,7 +91,11 @@ impl PlanState {
     }
 
     pub fn rejection_reason(&self, service: &Service) -> Option<BlockReason> {
-        self.placement_rejections.get(&service.id).map(|rejection| rejection.reason(&service.spec.name))
+        let mut reason = self.placement_rejections.get(&service.id)?.reason(&service.spec.name);
+        if self.awaiting_moves == Some(service.id) {
+            reason.message += "; other tasks are moving to free capacity";
+        }
+        Some(reason)
     }
 
     /// Registers a task that is new, or new to this leader.
@@ -159,6 +167,7 @@ impl PlanState {
     pub fn release_task(&mut self, task: &Task, store: &Store) {
         self.scheduler.remove_task(task.id);
         self.rebalancing_tasks.remove(&task.id);
+        self.moved_tasks.remove(&task.id);
         self.stop_waiting(task);
         self.count_newest_task(task, store);
         self.record_failure(task);
@@ -177,6 +186,7 @@ impl PlanState {
     }
 
     pub fn forget_service(&mut self, service: ServiceId) {
+        self.scheduler.set_peak(service, None);
         self.waiting_tasks.remove(&service);
         self.placement_rejections.remove(&service);
         self.stuck_services.remove(&service);

@@ -1,6 +1,8 @@
 //! Builds scheduler requests from service revisions, and explains why a task has no node.
 
-use swarm_model::{HostPort, Network, NodeId, PortMode, Service, Task, TaskId};
+use std::collections::BTreeSet;
+
+use swarm_model::{HostPort, Network, NodeId, Placement, PortMode, Service, Task, TaskId, UpdateOrder};
 
 use super::PlanState;
 use crate::orchestrator;
@@ -61,6 +63,7 @@ pub(crate) fn placement_request<'a>(
         host_ports,
         generic_resources: &task.container.generic_resources,
         required_node,
+        starts_first: spec.update_order(&spec.update) == UpdateOrder::StartFirst,
         is_global: (service.spec.mode.is_global() || spec.primary_service().is_some())
             && !service.spec.keeps_data(),
         tasks,
@@ -75,4 +78,16 @@ pub(crate) fn host_ports(service: &Service, revision: u64) -> Vec<HostPort> {
 
 pub(crate) fn network_full_message(network: &Network) -> String {
     format!("network {} has no free IP address; create a network with a larger --subnet", network.spec.name)
+}
+
+/// Adds the constraints of every member of the placement group, if there is one.
+pub(crate) fn with_group_constraints(placement: &Placement, group: Option<&str>, store: &Store) -> Placement {
+    let all = placement
+        .constraints
+        .iter()
+        .chain(group.into_iter().flat_map(|group| store.group_constraints(group)));
+    Placement {
+        constraints: all.cloned().collect::<BTreeSet<_>>().into_iter().collect(),
+        ..placement.clone()
+    }
 }

@@ -80,6 +80,7 @@ any_query! {
     GetStack,
     GetOverview,
     Explain,
+    GetCapacity,
     GetMetrics,
     ListScrapeTargets,
     ListNodeServices,
@@ -118,6 +119,7 @@ impl AnyQuery {
                 | Self::ListRoutes(_)
                 | Self::ListStacks(_)
                 | Self::GetStack(_)
+                | Self::GetCapacity(_)
                 | Self::GetOverview(_)
                 | Self::Explain(_)
         )
@@ -176,6 +178,7 @@ pub enum AnyResponse {
     Deployment(DeploymentView),
     Overview(Option<OverviewView>),
     Explanation(Explanation),
+    Capacity(crate::overview::CapacityReport),
     Metrics(ClusterMetrics),
     ScrapeTargets(Vec<ScrapeTarget>),
     ServiceIds(BTreeSet<ServiceId>),

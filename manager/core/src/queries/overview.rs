@@ -1,9 +1,10 @@
-//! The queries for the cluster overview and for `explain`.
+//! The queries for the cluster overview, `explain` and `capacity`.
 
 use swarm_model::{ObjectKind, Timestamp};
 
 use super::{Query, QueryInput};
-use crate::overview::{Explanation, OverviewView};
+use crate::overview::{CapacityReport, Explanation, OverviewView};
+use crate::store::stack_of;
 use crate::views::{ApiError, lookup};
 
 /// Returns the cluster's problems, causes and remedies, or `None` if nothing changed since `known_version`.
@@ -42,5 +43,34 @@ impl Query for Explain {
         let view = input.leader()?;
         let overview = input.overview.ok_or(ApiError::NotLeader { leader: None })?;
         overview.explain(view, &self.object, self.kind)
+    }
+}
+
+#[derive(Debug, Clone)]
+pub enum GetCapacity {
+    Cluster,
+    /// Lists only this service, or the services of this stack.
+    Services(String),
+    /// Tries only the loss of this node.
+    WithoutNode(String),
+}
+
+impl Query for GetCapacity {
+    type Response = CapacityReport;
+
+    fn execute(self, input: &QueryInput<'_>) -> Result<CapacityReport, ApiError> {
+        let (store, view) = (input.store, input.leader()?);
+        let all = store.services().map(|service| &**service);
+        let services = match self {
+            Self::Cluster => all.collect(),
+            Self::Services(name) if store.stack(&name).is_some() => {
+                all.filter(|it| stack_of(&it.spec.labels) == Some(&name)).collect()
+            }
+            Self::Services(name) => vec![&**lookup::service(store, &name)?],
+            Self::WithoutNode(name) => {
+                return Ok(CapacityReport::for_node(view, lookup::node(store, &name)?, input.now));
+            }
+        };
+        Ok(CapacityReport::new(view, services, input.now))
     }
 }

@@ -1,8 +1,8 @@
 //! Chooses nodes for the tasks of one service, one task at a time.
 //!
 //! Nodes are scanned in chunks, from a start position that advances with each plan, until every spread group has enough
-//! nodes without a task of the service. "Fewest tasks of the service" is therefore exact, while "fewest tasks overall"
-//! holds among the scanned nodes, which in a small cluster are all nodes. A plan frees nothing, so a node that was
+//! nodes without a task of the service. "Fewest tasks of the service" is therefore exact, while the other ranks
+//! hold among the scanned nodes, which in a small cluster are all nodes. A plan frees nothing, so a node that was
 //! excluded stays excluded.
 
 use std::cmp::Reverse;
@@ -13,6 +13,7 @@ use swarm_model::{NodeId, Placement, Timestamp};
 
 use super::constraint_classes::{ConstraintClass, GroupId, ROOT_GROUP};
 use super::nodes::{Footprint, NodeEntry, NodeSlot, NodeTable, Schedulability};
+use super::rank::{ChoiceReason, NodeChoice, NodeRank, Ranking};
 use super::task_locations::{TaskCounts, TaskLocations};
 
 const SCAN_CHUNK_SIZE: u32 = 64;
@@ -34,6 +35,7 @@ pub(super) struct NodeChooser<'a> {
     nodes: &'a mut NodeTable,
     task_locations: &'a mut TaskLocations,
     criteria: FitCriteria<'a>,
+    ranking: Ranking,
     /// The candidate nodes of each group of nodes with equal spread labels, indexed like `class.groups`.
     groups: Vec<GroupCandidates>,
     /// The next node to scan, and the number of nodes that remain to be scanned.
@@ -53,22 +55,13 @@ struct GroupCandidates {
     unused_nodes: usize,
 }
 
-/// A node's sort key as a candidate. The smallest rank is the best.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct NodeRank {
-    replicas: u32,
-    tasks: u32,
-    id: NodeId,
-    pub(super) node: NodeSlot,
-}
-
 impl<'a> FitCriteria<'a> {
     pub(super) fn new(placement: &'a Placement, footprint: &'a Footprint) -> Self {
         Self { footprint, placement, failing_nodes: Vec::new(), now: Timestamp::ZERO }
     }
 
     /// Whether the node is used only if no other fits, because such tasks fail there or it was recently down.
-    fn is_last_choice(&self, node: NodeSlot, host: &NodeEntry) -> bool {
+    pub(super) fn is_last_choice(&self, node: NodeSlot, host: &NodeEntry) -> bool {
         self.failing_nodes.binary_search(&node).is_ok()
             || host.returned_at.is_some_and(|at| self.now.since(at) < PROBATION_PERIOD)
     }
@@ -84,7 +77,7 @@ impl<'a> FitCriteria<'a> {
     }
 
     fn has_capacity(&self, host: &NodeEntry, on_node: TaskCounts) -> bool {
-        self.footprint.reservations.fits_in(host.free_resources())
+        self.footprint.reservations.fits_in(host.resources_free_for(self.footprint.service))
             && self.placement.max_replicas_per_node.is_none_or(|limit| on_node.tasks < limit)
             && !self.footprint.host_ports.iter().any(|port| host.uses_port(*port))
             && host.may_start(on_node.starting_tasks)
@@ -102,6 +95,7 @@ impl<'a> NodeChooser<'a> {
         nodes: &'a mut NodeTable,
         task_locations: &'a mut TaskLocations,
         criteria: FitCriteria<'a>,
+        ranking: Ranking,
         start: u32,
     ) -> Self {
         let mut groups: Vec<GroupCandidates> = Vec::new();
@@ -123,6 +117,7 @@ impl<'a> NodeChooser<'a> {
             nodes,
             task_locations,
             criteria,
+            ranking,
             groups,
             scan_position,
             unscanned_count,
@@ -131,22 +126,29 @@ impl<'a> NodeChooser<'a> {
     }
 
     /// Places one task. Returns `None` if no node fits.
-    pub(super) fn place_task(&mut self) -> Option<(NodeSlot, NodeId)> {
-        let NodeRank { node, id, replicas, .. } = self.best_node()?;
+    pub(super) fn place_task(&mut self) -> Option<(NodeSlot, NodeId, NodeChoice)> {
+        let best @ NodeRank { node, id, replicas, .. } = self.best_node()?;
         let leaf = self.constraint_class.leaf_group(node).expect("only nodes of the class are chosen");
         let list = &mut self.groups[leaf as usize];
         list.nodes.pop();
         list.unused_nodes -= usize::from(replicas == 0);
+        let reason = match list.nodes.peek() {
+            Some(Reverse(next)) => best.advantage_over(next),
+            None if leaf == ROOT_GROUP => ChoiceReason::OnlyCandidate,
+            None => ChoiceReason::SpreadPreference,
+        };
         self.nodes.reserve_for_task(node, self.criteria.footprint);
-        self.task_locations.update_counts(node, TaskCounts::add_task);
+        let reserved_bytes = self.criteria.footprint.reservations.memory_bytes;
+        let counts @ [_, on_node] = self.task_locations.update_counts(node, |it| it.add_task(reserved_bytes));
+        self.nodes.charge_memory(node, counts, self.ranking.peak_bytes);
         for group in self.constraint_class.ancestors(leaf) {
             self.groups[group as usize].service_task_count += 1;
         }
-        let on_node = self.task_locations.counts_on(node);
+
         if self.criteria.fits(self.nodes.entry_at(node), on_node) {
-            self.add_candidate(leaf, rank_node(self.nodes.entry_at(node), node, on_node));
+            self.add_candidate(leaf, self.ranking.rank(self.nodes.entry_at(node), node, on_node));
         }
-        Some((node, id))
+        Some((node, id, self.ranking.choice(reason, self.nodes.entry_at(node))))
     }
 
     fn best_node(&mut self) -> Option<NodeRank> {
@@ -173,7 +175,7 @@ impl<'a> NodeChooser<'a> {
     /// Returns the fullest node from which a task should move to a node or group with at least two fewer tasks of the
     /// service. Returns `None` if the tasks are spread as evenly as the free capacity allows.
     pub(super) fn crowded_node(&mut self) -> Option<NodeSlot> {
-        let to = self.best_healthy_node()?;
+        let to = self.best_healthy_node().filter(|rank| rank.excess == 0)?;
         let used = self.task_locations.iter_from(NodeSlot(0)).filter(|(node, on_node)| {
             on_node.unreplaced_tasks > 0
                 && self.nodes.entry_at(*node).schedulability != Schedulability::Leaving
@@ -246,9 +248,11 @@ impl<'a> NodeChooser<'a> {
             let on_node =
                 used.next_if(|(at, _)| *at == node).map_or_else(TaskCounts::default, |(_, on_node)| on_node);
             let (leaf, host) = (self.constraint_class.leaf_group(node)?, self.nodes.entry_at(node));
-            self.criteria.fits(host, on_node).then(|| (leaf, rank_node(host, node, on_node)))
+            self.criteria.fits(host, on_node).then(|| (leaf, self.ranking.rank(host, node, on_node)))
         });
-        fitting.collect()
+        let mut ranks = Vec::with_capacity((end - from) as usize);
+        ranks.extend(fitting);
+        ranks
     }
 
     fn add_candidate(&mut self, leaf: GroupId, rank: NodeRank) {
@@ -256,8 +260,4 @@ impl<'a> NodeChooser<'a> {
         list.unused_nodes += usize::from(rank.replicas == 0);
         list.nodes.push(Reverse(rank));
     }
-}
-
-fn rank_node(host: &NodeEntry, node: NodeSlot, on_node: TaskCounts) -> NodeRank {
-    NodeRank { replicas: on_node.unreplaced_tasks, tasks: host.task_count, id: host.id, node }
 }

@@ -55,7 +55,7 @@ pub(crate) fn supports_platform(platforms: &[Platform], actual: &Platform) -> bo
 }
 
 /// Returns the node's value for a spread label, or the empty string if the node lacks the label.
-fn spread_value<'a>(by: &SpreadBy, node: &'a Node) -> &'a str {
+pub(crate) fn spread_value<'a>(by: &SpreadBy, node: &'a Node) -> &'a str {
     match by {
         SpreadBy::NodeLabel(key) => node.spec.labels.get(key),
         SpreadBy::EngineLabel(key) => node.engine.labels.get(key),

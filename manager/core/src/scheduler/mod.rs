@@ -11,21 +11,27 @@
 //!   recently down;
 //! - each spread preference, outermost first: the group with the fewest tasks of the service, then the group whose best
 //!   node ranks better;
-//! - rank: fewest tasks of the service, then fewest tasks, then the smallest node ID.
+//! - [`rank`]: least overload of the expected [`memory`]; fewest tasks of the service; with a reservation, at most 80%
+//!   full, and without one, most free memory; fewest tasks; the smallest node ID.
 //!
-//! A task that already has a replacement does not count as a task of the service.
+//! A task that already has a replacement does not count as a task of the service or of its node.
 //!
 //! [`constraint_classes`] caches the nodes that satisfy each set of rules, [`choose_nodes`] scans only as many of them
 //! as needed, and [`waiting`] tracks rejected requests. Only [`explain`] checks every node.
 
 mod choose_nodes;
 mod constraint_classes;
+mod estimates;
 mod explain;
 mod failures;
 mod hash_map;
+mod memory;
+mod moves;
 mod nodes;
+mod rank;
 pub(crate) mod reason;
 mod rejection;
+mod request;
 mod suggestions;
 mod task_locations;
 mod waiting;
@@ -34,23 +40,25 @@ mod wording;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use swarm_model::{
-    GenericDemand, HostPort, Node, NodeId, NodeState, Placement, Resources, ServiceId, TaskId, Timestamp,
-};
+use swarm_model::{Node, NodeId, Placement, Resources, ServiceId, TaskId, Timestamp};
 
 use choose_nodes::{FitCriteria, NodeChooser};
 use constraint_classes::ClassCache;
 pub use failures::FailureSource;
 use failures::RecentFailures;
 use hash_map::LookupMap;
+pub use moves::{MovableTask, MovePlan};
 use nodes::{Footprint, NodeEntry, NodeSlot, NodeTable};
+pub use rank::{ChoiceReason, NodeChoice};
+pub use request::{NodeStatus, PlacedTask, PlacementPlan, PlacementRequest};
 use task_locations::{TaskCounts, TaskLocations};
 use waiting::WaitingRequests;
 
-pub(crate) use constraint_classes::{matches_placement, supports_platform};
+pub(crate) use constraint_classes::{matches_placement, spread_value, supports_platform};
 pub use rejection::{ClosestNode, Exclusion, ExclusionCause, NearMiss, PlacementRejection};
 pub(crate) use suggestions::size_argument;
 pub use suggestions::{PlacementFix, SettingChange};
+pub(crate) use wording::MemoryAmount;
 
 #[derive(Debug, Default)]
 pub struct Scheduler {
@@ -62,80 +70,36 @@ pub struct Scheduler {
     waiting_requests: WaitingRequests,
     /// The position in the node table at which the next placement starts its search.
     scan_start: u32,
+    /// The recent peak of one task of each measured service, in bytes.
+    peaks: LookupMap<ServiceId, u64>,
+    typical_bytes: u64,
+    held: Option<moves::HeldCapacity>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct TaskAllocation {
+    choice: Option<NodeChoice>,
     node: NodeSlot,
     footprint: Arc<Footprint>,
     counts_for_spread: bool,
     is_starting: bool,
 }
 
-/// The observed state of a node, which is not replicated.
-#[derive(Debug, Clone, Copy)]
-pub struct NodeStatus<'a> {
-    pub state: NodeState,
-    /// The time at which the node entered `state`.
-    pub since: Timestamp,
-    /// The reason why a ready node gets no new tasks, e.g. `restarting`, for messages such as "2 restarting".
-    pub pressure_reason: Option<&'a str>,
-    /// Whether the node's disk is full. The node then gets only tasks whose data it holds.
-    pub is_disk_full: bool,
-}
-
-/// A task that has a node and holds resources there, whether or not it is running.
-#[derive(Debug, Clone, Copy)]
-pub struct PlacedTask<'a> {
-    pub id: TaskId,
-    pub service: ServiceId,
-    pub node: NodeId,
-    pub reservations: Resources,
-    pub host_ports: &'a [HostPort],
-    pub generic_resources: &'a BTreeMap<String, GenericDemand>,
-}
-
-/// Tasks of one service revision that need a node each.
-#[derive(Debug, Clone, Copy)]
-pub struct PlacementRequest<'a> {
-    pub service: ServiceId,
-    pub revision: u64,
-    pub placement: &'a Placement,
-    /// The reservations of each task.
-    pub reservations: Resources,
-    /// The host ports of each task. If there are any, at most one task fits on a node.
-    pub host_ports: &'a [HostPort],
-    /// The generic resources of each task, by kind.
-    pub generic_resources: &'a BTreeMap<String, GenericDemand>,
-    /// The only node that the tasks may use, because it holds their data.
-    pub required_node: Option<NodeId>,
-    /// Whether `required_node` is set because the service runs one task per node, and not because of data.
-    pub is_global: bool,
-    pub tasks: &'a [TaskId],
-}
-
-#[derive(Debug, Clone, PartialEq)]
-pub struct PlacementPlan {
-    /// The placed tasks, which are a prefix of the request's tasks.
-    pub placed: Vec<(TaskId, NodeId)>,
-    /// The reason why the remaining tasks were not placed. `None` if all were placed.
-    pub rejection: Option<PlacementRejection>,
-}
-
-impl PlacementRequest<'_> {
-    fn footprint(&self) -> Footprint {
-        Footprint {
-            service: self.service,
-            reservations: self.reservations,
-            host_ports: self.host_ports.into(),
-            generic_resources: self.generic_resources.clone(),
-        }
-    }
-}
-
 impl Scheduler {
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// Returns a copy of the nodes and tasks, on which placements can be tried.
+    pub fn fork(&self) -> Self {
+        Self {
+            nodes: self.nodes.clone(),
+            tasks: self.tasks.clone(),
+            services: self.services.clone(),
+            peaks: self.peaks.clone(),
+            typical_bytes: self.typical_bytes,
+            ..Self::default()
+        }
     }
 
     /// Records a node's current state. This is cheap if nothing changed.
@@ -177,8 +141,15 @@ impl Scheduler {
             generic_resources: generic_resources.clone(),
         });
         self.nodes.reserve_for_task(node, &footprint);
-        self.services.get_or_default(service).update_counts(node, TaskCounts::add_task);
-        self.tasks.insert(id, TaskAllocation { node, footprint, counts_for_spread: true, is_starting: true });
+        let counts = self
+            .services
+            .get_or_default(service)
+            .update_counts(node, |it| it.add_task(reservations.memory_bytes));
+        self.nodes.charge_memory(node, counts, self.peaks.get(&service).copied());
+        self.tasks.insert(
+            id,
+            TaskAllocation { choice: None, node, footprint, counts_for_spread: true, is_starting: true },
+        );
     }
 
     /// Sets whether the task counts when replicas are spread. A task that is being replaced should not.
@@ -212,14 +183,17 @@ impl Scheduler {
             return;
         };
         let locations = self.services.get_or_default(footprint.service);
-        locations.update_counts(node, |on_node| {
+        let counts = locations.update_counts(node, |on_node| {
             on_node.tasks -= 1;
+            on_node.reserved_bytes = on_node.reserved_bytes.wrapping_sub(footprint.reservations.memory_bytes);
             on_node.unreplaced_tasks -= u32::from(counts_for_spread);
         });
         if locations.is_empty() {
             self.services.remove(&footprint.service);
         }
+        self.nodes.charge_memory(node, counts, self.peaks.get(&footprint.service).copied());
         self.nodes.release(node, &footprint);
+        self.refresh_held_capacity();
     }
 
     /// Records that a task of `revision` failed on `node`. `at` is from the leader's clock.
@@ -250,6 +224,7 @@ impl Scheduler {
             Some(node) => self.plan_on_node(node, request),
             None => self.plan_anywhere(now, request),
         };
+        self.release_used_capacity(request.service, &placed);
         let unplaced_count = request.tasks.len() - placed.len();
         let rejection =
             (unplaced_count > 0).then(|| PlacementRejection { unplaced_count, ..self.explain(request) });
@@ -263,16 +238,14 @@ impl Scheduler {
         let footprint = Arc::new(request.footprint());
         let mut new = Vec::new();
         let mut placed = Vec::with_capacity(request.tasks.len());
-        let known =
-            |id: &TaskId| self.tasks.get(id).map(|allocation| self.nodes.entry_at(allocation.node).id);
-        let before: Vec<Option<NodeId>> = request.tasks.iter().map(known).collect();
+        let before: Vec<Option<NodeId>> = request.tasks.iter().map(|task| self.node_of(*task)).collect();
         self.with_chooser(now, request, &footprint, |chooser| {
             for (task, node) in request.tasks.iter().zip(before) {
                 let node = match node {
                     Some(node) => node,
                     None => {
-                        let Some((slot, node)) = chooser.place_task() else { break };
-                        new.push((*task, slot));
+                        let Some((slot, node, choice)) = chooser.place_task() else { break };
+                        new.push((*task, slot, Some(choice)));
                         node
                     }
                 };
@@ -280,10 +253,12 @@ impl Scheduler {
             }
         });
         self.tasks.reserve(new.len());
-        for (task, node) in new {
+        for (task, node, choice) in new {
             let footprint = Arc::clone(&footprint);
-            self.tasks
-                .insert(task, TaskAllocation { node, footprint, counts_for_spread: true, is_starting: true });
+            self.tasks.insert(
+                task,
+                TaskAllocation { choice, node, footprint, counts_for_spread: true, is_starting: true },
+            );
         }
         placed
     }
@@ -296,20 +271,31 @@ impl Scheduler {
         act: impl FnOnce(&mut NodeChooser<'_>) -> T,
     ) -> T {
         self.failures.expire(now);
-        let failing_nodes = self.failures.failing_nodes(request.service, request.revision);
-        let mut failing_nodes: Vec<NodeSlot> =
-            failing_nodes.into_iter().filter_map(|node| self.nodes.find_slot(node)).collect();
-        failing_nodes.sort_unstable();
+        let (failing_nodes, ranking) =
+            (self.failing_nodes(request.service, request.revision), self.ranking(request));
         let criteria = FitCriteria { failing_nodes, now, ..FitCriteria::new(request.placement, footprint) };
         let class = self.constraint_classes.get_or_build(request.placement, &self.nodes);
         let locations = self.services.get_or_default(request.service);
-        let mut chooser = NodeChooser::new(class, &mut self.nodes, locations, criteria, self.scan_start);
+        let mut chooser =
+            NodeChooser::new(class, &mut self.nodes, locations, criteria, ranking, self.scan_start);
         let result = act(&mut chooser);
         self.scan_start = chooser.scan_position();
         if locations.is_empty() {
             self.services.remove(&request.service);
         }
         result
+    }
+
+    /// Returns the nodes on which tasks of the revision fail, sorted.
+    fn failing_nodes(&self, service: ServiceId, revision: u64) -> Vec<NodeSlot> {
+        let nodes = self.failures.failing_nodes(service, revision).into_iter();
+        let mut slots: Vec<NodeSlot> = nodes.filter_map(|node| self.nodes.find_slot(node)).collect();
+        slots.sort_unstable();
+        slots
+    }
+
+    fn counts_on(&self, service: ServiceId, node: NodeSlot) -> TaskCounts {
+        self.services.get(&service).map_or_else(TaskCounts::default, |locations| locations.counts_on(node))
     }
 
     fn plan_on_node(&mut self, node: NodeId, request: &PlacementRequest<'_>) -> Vec<(TaskId, NodeId)> {
@@ -324,6 +310,11 @@ impl Scheduler {
                     let placed =
                         PlacedTask { id, service, node, reservations, host_ports, generic_resources };
                     self.add_task(&placed);
+                    let choice = self
+                        .nodes
+                        .find(node)
+                        .map(|host| self.ranking(request).choice(ChoiceReason::Required, host));
+                    self.tasks.get_mut(task).into_iter().for_each(|allocation| allocation.choice = choice);
                     node
                 }
                 None => break,
@@ -335,20 +326,14 @@ impl Scheduler {
 
     pub fn fits_on(&self, node: NodeId, request: &PlacementRequest<'_>) -> bool {
         let Some(slot) = self.nodes.find_slot(node) else { return false };
-        let on_node = self
-            .services
-            .get(&request.service)
-            .map_or_else(TaskCounts::default, |locations| locations.counts_on(slot));
+        let on_node = self.counts_on(request.service, slot);
         explain::failed_filters(self.nodes.entry_at(slot), on_node, request).is_empty()
     }
 
     /// Like [`Self::fits_on`], but the node may be busy starting other tasks.
     pub fn fits_soon_on(&self, node: NodeId, request: &PlacementRequest<'_>) -> bool {
         let Some(slot) = self.nodes.find_slot(node) else { return false };
-        let on_node = self
-            .services
-            .get(&request.service)
-            .map_or_else(TaskCounts::default, |locations| locations.counts_on(slot));
+        let on_node = self.counts_on(request.service, slot);
         explain::failed_filters(self.nodes.entry_at(slot), on_node, request)
             .iter()
             .all(|cause| *cause == ExclusionCause::BusyStarting)
@@ -356,14 +341,21 @@ impl Scheduler {
 
     /// Whether a task of the request would fit on the node of `task` once `task` has left. True if `task` is unknown.
     pub fn fits_in_place_of(&self, task: TaskId, request: &PlacementRequest<'_>) -> bool {
-        let Some(allocation) = self.tasks.get(&task) else { return true };
+        self.tasks
+            .get(&task)
+            .is_none_or(|allocation| self.failed_filters_without(allocation, request).is_empty())
+    }
+
+    fn failed_filters_without(
+        &self,
+        allocation: &TaskAllocation,
+        request: &PlacementRequest<'_>,
+    ) -> Vec<ExclusionCause> {
         let mut host = self.nodes.entry_at(allocation.node).clone();
         host.release(&allocation.footprint);
-        let locations = self.services.get(&request.service);
-        let on_node =
-            locations.map_or_else(TaskCounts::default, |locations| locations.counts_on(allocation.node));
+        let on_node = self.counts_on(request.service, allocation.node);
         let on_node = TaskCounts { tasks: on_node.tasks.saturating_sub(1), ..on_node };
-        explain::failed_filters(&host, on_node, request).is_empty()
+        explain::failed_filters(&host, on_node, request)
     }
 
     /// Returns a node that has at least two more tasks of the service than another node with free capacity. Moving a
@@ -404,6 +396,10 @@ impl Scheduler {
     /// Returns the generic resources that are reserved on a node, by kind.
     pub fn reserved_generic_resources(&self, node: NodeId) -> BTreeMap<String, u64> {
         self.nodes.find(node).map(NodeEntry::reserved_generics).unwrap_or_default()
+    }
+
+    pub fn node_of(&self, task: TaskId) -> Option<NodeId> {
+        self.tasks.get(&task).map(|allocation| self.nodes.entry_at(allocation.node).id)
     }
 
     pub fn task_count(&self) -> usize {

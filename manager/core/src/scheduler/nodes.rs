@@ -10,16 +10,16 @@ use swarm_model::{
 
 use super::NodeStatus;
 use super::hash_map::LookupMap;
+use super::memory::{MemoryCharge, MemoryLoad};
+use super::task_locations::TaskCounts;
+
+pub(super) use super::task_locations::NodeSlot;
 
 /// The maximum number of tasks that a node starts at once. It is about one CPU-second of work, so the agent stays
 /// responsive, and enough to keep a large node busy.
 const MAX_STARTING_TASKS: u32 = 64;
 
-/// A node's index in the table. It is reused only after the node and all its tasks are removed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) struct NodeSlot(pub(super) u32);
-
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone)]
 pub(super) struct NodeTable {
     hosts: Vec<NodeEntry>,
     vacant_slots: Vec<NodeSlot>,
@@ -41,7 +41,10 @@ pub(super) struct NodeEntry {
     /// The time at which the node last recovered from being down.
     pub(super) returned_at: Option<Timestamp>,
     pub(super) schedulability: Schedulability,
-    capacity: Resources,
+    pub(super) capacity: Resources,
+    pub(super) memory: MemoryLoad,
+    /// Free resources that only this service may take.
+    held: Option<Box<(ServiceId, Resources)>>,
     pub(super) reserved: Resources,
     pub(super) task_count: u32,
     /// The number of the node's tasks that are not running yet.
@@ -70,12 +73,6 @@ pub(super) struct Footprint {
     pub(super) reservations: Resources,
     pub(super) host_ports: Box<[HostPort]>,
     pub(super) generic_resources: BTreeMap<String, GenericDemand>,
-}
-
-impl NodeSlot {
-    pub(super) fn index(self) -> usize {
-        self.0 as usize
-    }
 }
 
 impl NodeTable {
@@ -144,7 +141,7 @@ impl NodeTable {
         host.is_disk_full = is_disk_full;
         host.schedulability =
             Schedulability::for_node(node, state, pressure_reason.is_some() || is_disk_full);
-        host.capacity = node.engine.resources;
+        host.capacity = node.engine.capacity();
         host.node = Some(Arc::clone(node));
         self.generation += u64::from(!same);
         self.freed_nodes.insert(slot);
@@ -187,6 +184,27 @@ impl NodeTable {
         self.vacate_if_empty(slot);
     }
 
+    pub(super) fn memory_mut(&mut self, slot: NodeSlot) -> &mut MemoryLoad {
+        &mut self.hosts[slot.index()].memory
+    }
+
+    /// Updates the node's expected memory after a service's task counts have changed.
+    pub(super) fn charge_memory(
+        &mut self,
+        slot: NodeSlot,
+        [before, after]: [TaskCounts; 2],
+        peak_bytes: Option<u64>,
+    ) {
+        self.memory_mut(slot)
+            .replace_charge(MemoryCharge::new(before, peak_bytes), MemoryCharge::new(after, peak_bytes));
+    }
+
+    pub(super) fn set_held(&mut self, id: NodeId, held: Option<(ServiceId, Resources)>) {
+        let Some(slot) = self.find_slot(id) else { return };
+        self.hosts[slot.index()].held = held.map(Box::new);
+        self.freed_nodes.insert(slot);
+    }
+
     pub(super) fn mark_out_of_addresses(&mut self, slot: NodeSlot) {
         self.hosts[slot.index()].out_of_addresses = true;
     }
@@ -211,6 +229,8 @@ impl NodeEntry {
             returned_at: None,
             schedulability: Schedulability::Leaving,
             capacity: Resources::default(),
+            memory: MemoryLoad::default(),
+            held: None,
             reserved: Resources::default(),
             task_count: 0,
             starting_count: 0,
@@ -238,6 +258,17 @@ impl NodeEntry {
 
     pub(super) fn free_resources(&self) -> Resources {
         self.capacity.saturating_sub(self.reserved)
+    }
+
+    pub(super) fn resources_free_for(&self, service: ServiceId) -> Resources {
+        match self.held.as_deref() {
+            Some((holder, held)) if *holder != service => self.free_resources().saturating_sub(*held),
+            Some(_) | None => self.free_resources(),
+        }
+    }
+
+    pub(super) fn expected_bytes(&self, typical_bytes: u64) -> u64 {
+        self.reserved.memory_bytes.saturating_add(self.memory.bytes(typical_bytes))
     }
 
     pub(super) fn accepts_tasks_with_data(&self) -> bool {

@@ -26,7 +26,7 @@ pub(super) fn display_name(host: &NodeEntry) -> String {
 pub(super) struct CpuAmount(u64);
 
 /// A byte amount, displayed in the largest fitting unit with up to one decimal.
-pub(super) struct MemoryAmount {
+pub(crate) struct MemoryAmount {
     tenths: u64,
     unit: &'static str,
 }
@@ -42,12 +42,12 @@ impl CpuAmount {
 }
 
 impl MemoryAmount {
-    pub(super) fn floor(bytes: u64) -> Self {
+    pub(crate) fn floor(bytes: u64) -> Self {
         let (size, unit) = unit_of(bytes);
         Self { tenths: tenths_of_unit(bytes, size, 0), unit }
     }
 
-    pub(super) fn ceil(bytes: u64) -> Self {
+    pub(crate) fn ceil(bytes: u64) -> Self {
         let (size, unit) = unit_of(bytes);
         Self { tenths: tenths_of_unit(bytes, size, u128::from(size) - 1), unit }
     }

@@ -467,7 +467,8 @@ structs! {
         hostname, platform, resources, labels, data_address, version,
         #[since(4, "swarmd --node-generic-resource")] generic_resources,
         #[since(5, "CDI devices on nodes")] devices,
-        #[since(15, "")] unsupported_limits
+        #[since(15, "")] unsupported_limits,
+        #[since(15, "")] memory_limit_bytes
     }
     UnsupportedLimits { memory, swap, cpu_quota, cpu_shares, cpuset, pids }
     Actor { name, role }

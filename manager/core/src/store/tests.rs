@@ -86,6 +86,7 @@ fn engine(hostname: &str) -> EngineDescription {
         generic_resources: [].into(),
         devices: [].into(),
         unsupported_limits: Default::default(),
+        memory_limit_bytes: None,
     }
 }
 

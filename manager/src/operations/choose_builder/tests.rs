@@ -18,6 +18,7 @@ fn node(id: u128, role: NodeRole, arch: &str) -> NodeView {
         generic_resources: Default::default(),
         devices: Default::default(),
         unsupported_limits: Default::default(),
+        memory_limit_bytes: None,
     };
     let node = Node {
         id: NodeId::from_u128(id),

@@ -14,6 +14,7 @@ pub fn overview_json(overview: &v1::ClusterOverview, unscheduled_volumes: &[Stri
         "Verdict": overview.verdict,
         "Detail": overview.detail,
         "Problems": overview.problems.iter().map(problem_json).collect::<Vec<_>>(),
+        "Notices": overview.notices.iter().map(problem_json).collect::<Vec<_>>(),
         "UnderWay": overview.under_way.iter().map(operation_json).collect::<Vec<_>>(),
         "Services": overview.services.iter().map(service_summary).collect::<Vec<_>>(),
         "Nodes": overview.nodes.iter().map(node_summary).collect::<Vec<_>>(),

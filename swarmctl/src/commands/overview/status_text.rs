@@ -18,6 +18,7 @@ pub enum StatusSymbol {
     Error,
     Warning,
     InProgress,
+    Notice,
 }
 
 pub struct Page {
@@ -74,6 +75,7 @@ impl Page {
         let (colour, sign, letter) = match symbol {
             StatusSymbol::Error => ("31", "✕", "x"),
             StatusSymbol::Warning => ("33", "▲", "!"),
+            StatusSymbol::Notice => ("33", "Notice:", "Notice:"),
             StatusSymbol::InProgress => ("36", "◐", "~"),
         };
         self.add_line("");
@@ -114,6 +116,12 @@ impl Page {
         }
         for operation in overview.under_way.iter().take(MAX_PROBLEMS) {
             self.add_operation(operation);
+        }
+        for notice in overview.notices.iter().take(MAX_PROBLEMS) {
+            let name = notice.subject.as_ref().map_or("", |subject| &subject.name);
+            self.add_title(StatusSymbol::Notice, name, &notice.state, notice.since);
+            self.add_wrapped(2, &notice.cause);
+            notice.remedies.iter().for_each(|remedy| self.add_remedy(remedy));
         }
     }
 

@@ -13,6 +13,7 @@ use super::health;
 use super::host::{Host, OMIT_HOST_HINT, hosts_or_context};
 use crate::cli::MaintainArgs;
 use crate::client::Client;
+use crate::commands::capacity::node_loss_warnings;
 use crate::commands::doctor::hostname;
 use crate::commands::node_drain::format_names;
 use crate::commands::recovery::confirm;
@@ -46,6 +47,9 @@ pub async fn maintain(context: Result<Target>, args: MaintainArgs) -> Result<()>
     }
     members.sort_by_key(|member| snapshot.rank(&member.node_id));
     print_plan(&snapshot, &members, &args)?;
+    for member in members.iter().filter(|_| snapshot.nodes.len() > 1) {
+        node_loss_warnings(&manager, &member.node_id).await.iter().for_each(|warning| eprintln!("{warning}"));
+    }
     check_start(&snapshot, &members, &args).map_err(|failure| failure.with_subject("nothing was changed"))?;
     if args.dry_run {
         return Ok(());

@@ -57,6 +57,20 @@ pub fn problem_list(
     })
 }
 
+pub fn notice_list(ctx: &RenderContext<'_>, live: &mut LiveElements) -> Markup {
+    live.register(html! {
+        section #advice hidden[ctx.overview.notices.is_empty()] {
+            h2 { a href="/capacity" { "Notices" } }
+            @for notice in ctx.overview.notices.iter().take(ctx.view.max_problems) {
+                p {
+                    @if let Some(subject) = &notice.subject { (subject_link(subject)) ": " }
+                    (notice.state) br; span.soft { (sanitize(&notice.cause)) }
+                }
+            }
+        }
+    })
+}
+
 fn render_problem(ctx: &RenderContext<'_>, problem: &v1::Problem) -> Markup {
     let is_solved = !ctx.overview.problems.iter().any(|now| now.id == problem.id);
     let mark = if is_solved { StatusMark::Healthy } else { StatusMark::from_problems([problem]) };

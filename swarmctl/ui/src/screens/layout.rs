@@ -13,9 +13,10 @@ const TRIANGLE_ICON: &str = "M8 2l7 12H1z' fill='%23c98500";
 const HALF_CIRCLE_ICON: &str = "M8 1a7 7 0 0 0 0 14z' fill='%230a8ca8";
 
 /// The title and the URL of each page in the navigation.
-pub const PAGES: [(&str, &str); 6] = [
+pub const PAGES: [(&str, &str); 7] = [
     ("Overview", "/"),
     ("Nodes", "/nodes"),
+    ("Capacity", "/capacity"),
     ("Volumes", "/volumes"),
     ("Routes", "/routes"),
     ("Images", "/images"),

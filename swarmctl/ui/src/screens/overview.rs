@@ -6,8 +6,8 @@ use swarm_proto::v1;
 use super::Screen;
 use crate::parts::{
     LiveElements, RenderContext, SeenProblems, StatusMark, copyable_command, headline, latest_changes,
-    node_grid, node_rows, operations_in_progress, problem_list, reservation_summary, runnable_command,
-    service_list,
+    node_grid, node_rows, notice_list, operations_in_progress, problem_list, reservation_summary,
+    runnable_command, service_list,
 };
 use crate::text::pluralize;
 
@@ -36,6 +36,7 @@ pub fn overview_screen(
                 section.column aria-labelledby="verdict" {
                     (live.register(headline(Some(status_mark), &overview.verdict, &html! { (overview.detail) })))
                     (problem_list(ctx, live, seen, |_| true))
+                    (notice_list(ctx, live))
                 }
                 div.column { (operations_in_progress(ctx, live, |_| true)) (latest_changes(ctx, live, |_| true)) }
             }

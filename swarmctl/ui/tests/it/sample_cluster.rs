@@ -252,6 +252,24 @@ impl v1::overview_server::Overview for FakeManager {
         Ok(Response::new(WatchStream::new((*self.0).clone()).map(Ok).boxed()))
     }
 
+    async fn get_capacity(
+        &self,
+        _: Request<v1::GetCapacityRequest>,
+    ) -> Result<Response<v1::CapacityReport>, Status> {
+        let web = v1::ServiceSize {
+            name: "shop_web".to_owned(),
+            peak_bytes: Some(300 << 20),
+            ..Default::default()
+        };
+        let compose = [("shop".to_owned(), "services:\n  <web>:".to_owned())].into();
+        Ok(Response::new(v1::CapacityReport {
+            summary: vec!["It cannot spare a node.".to_owned()],
+            services: vec![web],
+            nodes: Vec::new(),
+            compose,
+        }))
+    }
+
     async fn explain(
         &self,
         request: Request<v1::ExplainRequest>,

@@ -250,7 +250,7 @@ const LISTS: [&str; 4] = ["volumes", "routes", "images", "secrets"];
 #[tokio::test]
 async fn volumes_routes_images_and_secrets_are_listed_and_found() {
     let browser = Browser::open(sample_cluster::healthy()).await;
-    let pages: [(&str, &[&str]); 9] = [
+    let pages: [(&str, &[&str]); 10] = [
         (
             "/volumes",
             &[
@@ -291,6 +291,7 @@ async fn volumes_routes_images_and_secrets_are_listed_and_found() {
         ),
         ("/images", &[">web:2<", "5 MiB", ">postgres:17<", "not in the store", r#"href="/service/shop_db""#]),
         ("/secrets", &["db_password", r#"href="/service/shop_api""#]),
+        ("/capacity", &["It cannot spare a node.", r#"href="/service/shop_web""#, "&lt;web&gt;:"]),
         ("/secrets?name=other", &["No secrets match the filter"]),
         (
             "/service/shop_web",

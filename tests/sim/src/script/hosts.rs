@@ -1,11 +1,13 @@
 //! Connects the scripted agents to the world's session streams, and injects the faults of their hosts.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use swarm_manager_core::api::AdmitNode;
-use swarm_manager_core::interface::{CpuUse, Event};
+use swarm_manager_core::interface::{CpuUse, Event, MemoryReport, TaskMemory};
 use swarm_model::{
     AgentMessage, EngineDescription, ManagerMessage, NodeId, Registration, ServiceId, ShutdownNotice, Task,
+    TaskState,
 };
 
 use super::{Agent, TestWorld, specs};
@@ -95,6 +97,28 @@ impl TestWorld {
     /// Makes the agent report the CPU use of one service.
     pub fn report_cpu(&mut self, host: usize, service: ServiceId, usage: CpuUse) {
         let event = Event::CpuReported { node: self.agents[host].node, services: [(service, usage)].into() };
+        self.sim.notify_manager_at_once(self.leader().expect("the cluster has a leader"), event);
+    }
+
+    /// Makes the agent report its memory. `task_memory` gets the name of each running task's service.
+    pub fn report_memory(
+        &mut self,
+        host: usize,
+        outside_bytes: u64,
+        task_memory: impl Fn(&str) -> TaskMemory,
+    ) {
+        let agent = &self.agents[host];
+        let running = agent.tasks().iter().filter(|(_, task)| task.state == TaskState::Running);
+        let tasks: BTreeMap<_, _> =
+            running.map(|(id, task)| (*id, task_memory(&task.assignment.service_name))).collect();
+        let used_bytes = outside_bytes + tasks.values().map(|it| it.bytes).sum::<u64>();
+        let report = MemoryReport {
+            total_bytes: agent.engine.capacity().memory_bytes,
+            used_bytes,
+            tasks,
+            service_means: BTreeMap::new(),
+        };
+        let event = Event::MemoryReported { node: agent.node, report };
         self.sim.notify_manager_at_once(self.leader().expect("the cluster has a leader"), event);
     }
 

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use swarm_manager_core::api::RemoveService;
 use swarm_manager_core::api::*;
 use swarm_manager_core::interface::{RecoveredState, StoredObject};
 use swarm_manager_core::recovery::{SalvagedState, SoleManager};
@@ -139,6 +140,19 @@ impl World {
 
     /// A branch must get a new preview, although the old one's data cannot be deleted.
     fn replace_preview(&mut self) -> Option<()> {
+        // A preview rightly keeps a volume that another service mounts.
+        for service in
+            self.committed.clone().services.values().filter(|it| !it.spec.name.starts_with(PREVIEW))
+        {
+            if service
+                .active_specs()
+                .flat_map(|it| it.task.container.volumes())
+                .any(|it| it.starts_with(PREVIEW))
+            {
+                self.submit(RemoveService(service.id.to_string()));
+            }
+        }
+
         let remove = self.draw(PREVIEW).remove_stack();
         self.submit(remove);
         if !self.run_until(SETTLE_TIME, |world| !world.committed.stacks.contains_key(PREVIEW)) {

@@ -20,6 +20,7 @@ mod lifecycle;
 mod live_settings;
 mod machines;
 mod members;
+mod memory;
 mod networks;
 mod node_health;
 mod one_shots;

@@ -88,5 +88,6 @@ pub fn fake_engine(hostname: &str, data_address: Ipv4Addr) -> EngineDescription 
         generic_resources: [].into(),
         devices: [].into(),
         unsupported_limits: Default::default(),
+        memory_limit_bytes: None,
     }
 }

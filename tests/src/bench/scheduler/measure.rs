@@ -52,6 +52,10 @@ pub fn measure(nodes: u32, tasks: u32, replicas: u32, replacements: u32) -> anyh
     let start = cpu_time();
     model_nodes.iter().for_each(|node| run.scheduler.upsert_node(node, READY));
     let add_nodes_time = cpu_time() - start;
+    // Use reports make the ranks include memory, as in a real cluster.
+    model_nodes.iter().for_each(|node| run.scheduler.set_outside_use(node.id, Some(0)));
+    (0..services).for_each(|service| run.scheduler.set_peak(service_id(service), Some(1 << 20)));
+    run.scheduler.set_typical_task(1 << 20);
 
     let mut placing = Duration::ZERO;
     for service in 0..services {
@@ -80,6 +84,7 @@ impl SchedulerRun {
             host_ports: &[],
             required_node: None,
             is_global: false,
+            starts_first: true,
             tasks: ids,
             generic_resources: &BTreeMap::new(),
         };

@@ -81,6 +81,7 @@ impl Host {
                 generic_resources: [].into(),
                 devices: [].into(),
                 unsupported_limits: Default::default(),
+                memory_limit_bytes: None,
             },
             index: 1,
             next_address: 0,

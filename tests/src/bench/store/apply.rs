@@ -34,13 +34,23 @@ impl ReplayResult {
 
 /// Creates a manager whose tasks are all placed, but not yet started by any agent.
 pub fn populated_manager(nodes: u32, services: u32) -> anyhow::Result<MemoryManager> {
+    let mut world = manager_with_nodes(&vec![engine(1).resources; nodes as usize])?;
+    for number in 0..services {
+        let spec = Arc::new(service(number)?);
+        world.request(Request::command(CreateService { spec, request_id: None }))?;
+    }
+    Ok(world)
+}
+
+/// Creates a manager with a connected node of each size. Node and session IDs count from 1.
+pub fn manager_with_nodes(sizes: &[Resources]) -> anyhow::Result<MemoryManager> {
     let mut world = MemoryManager::start(super::memory_manager::MemoryLog::default())?;
     world.request(Request::command(Box::new(cluster())))?;
-    for number in 2..=nodes {
+    for number in (2..).take(sizes.len() - 1) {
         world.request(Request::command(AdmitNode(node(number))))?;
     }
-    for number in 1..=nodes {
-        let (node, engine) = (node(number).id, engine(number));
+    for (number, resources) in (1..).zip(sizes.iter().copied()) {
+        let (node, engine) = (node(number).id, EngineDescription { resources, ..engine(number) });
         let session = SessionId(number.into());
         let registration = Registration {
             engine,
@@ -51,10 +61,6 @@ pub fn populated_manager(nodes: u32, services: u32) -> anyhow::Result<MemoryMana
             machine: None,
         };
         world.handle_event(Event::SessionOpened { session, node, registration });
-    }
-    for number in 0..services {
-        let spec = Arc::new(service(number)?);
-        world.request(Request::command(CreateService { spec, request_id: None }))?;
     }
     Ok(world)
 }
@@ -115,11 +121,12 @@ fn engine(number: u32) -> EngineDescription {
         generic_resources: [].into(),
         devices: [].into(),
         unsupported_limits: Default::default(),
+        memory_limit_bytes: None,
     }
 }
 
 /// Builds a service spec through the same conversion as an API request.
-fn service(number: u32) -> anyhow::Result<ServiceSpec> {
+pub fn service(number: u32) -> anyhow::Result<ServiceSpec> {
     let image = v1::ImageRef { name: "docker.io/shop/web:1".to_owned(), ..Default::default() };
     let container = v1::ContainerSpec {
         image: Some(image),

@@ -7,8 +7,10 @@ use anyhow::{Context, bail};
 use bytes::Bytes;
 use swarm_manager_core::ManagerCore;
 use swarm_manager_core::api::{AnyResponse, ApiError, Request};
-use swarm_manager_core::interface::{Config, Effect, Event, LogEntry, Persist, RecoveredState, RequestId};
-use swarm_model::{NodeId, Principal, Timestamp};
+use swarm_manager_core::interface::{
+    Config, Effect, Event, LogEntry, Persist, RecoveredState, RequestId, SessionId,
+};
+use swarm_model::{AssignmentsDelta, ManagerMessage, NodeId, Principal, Timestamp};
 
 /// The simulated time per batch. It is short enough that nothing times out during millions of batches.
 const BATCH_TIME: Duration = Duration::from_nanos(1_000);
@@ -19,6 +21,8 @@ pub struct MemoryManager {
     now: Timestamp,
     log: MemoryLog,
     next_request: u64,
+    /// The assignments for the agents, if the caller has set this to collect them.
+    pub assignments: Option<Vec<(SessionId, AssignmentsDelta)>>,
     replies: BTreeMap<RequestId, Result<AnyResponse, ApiError>>,
 }
 
@@ -43,7 +47,8 @@ impl MemoryManager {
             entries: log.entries.clone(),
         };
         let core = ManagerCore::new(config(), recovered, now, &mut effects).context("start the core")?;
-        let mut world = Self { core, effects, now, log, next_request: 0, replies: BTreeMap::new() };
+        let mut world =
+            Self { core, effects, now, log, next_request: 0, assignments: None, replies: BTreeMap::new() };
         world.run_until_idle();
         Ok(world)
     }
@@ -54,7 +59,16 @@ impl MemoryManager {
 
     /// Passes an event to the core, and runs until the core is idle.
     pub fn handle_event(&mut self, event: Event) {
-        self.core.handle(self.now, event, &mut self.effects);
+        self.handle_batch([event]);
+    }
+
+    /// Lets time pass at once. The leader treats a second or more as its own stall, so no node times out.
+    pub fn skip(&mut self, time: Duration) {
+        self.now = self.now + time;
+    }
+
+    pub fn handle_batch(&mut self, events: impl IntoIterator<Item = Event>) {
+        events.into_iter().for_each(|event| self.core.handle(self.now, event, &mut self.effects));
         self.run_until_idle();
     }
 
@@ -80,6 +94,11 @@ impl MemoryManager {
                         done.push(Event::Checkpointed { index: checkpoint.index });
                     }
                     Effect::Reply { id, result } => drop(self.replies.insert(id, result)),
+                    Effect::Session { session, message: ManagerMessage::Assignments(delta) } => {
+                        if let Some(all) = &mut self.assignments {
+                            all.push((session, delta));
+                        }
+                    }
                     Effect::SendRaft { .. }
                     | Effect::SendSnapshot { .. }
                     | Effect::Session { .. }

@@ -89,6 +89,7 @@ fn config(recording: &Recording, directory: &str) -> ManagerConfig {
         generic_resources: [].into(),
         devices: [].into(),
         unsupported_limits: Default::default(),
+        memory_limit_bytes: None,
     };
     ManagerConfig {
         directory: recording.path(directory),

@@ -11,6 +11,7 @@ use super::{run, wait_for};
 
 /// Commands whose default output is text for people, or JSON.
 const WITHOUT_TABLE: &[&str] = &[
+    "capacity",
     "compose config",
     "doctor",
     "events",

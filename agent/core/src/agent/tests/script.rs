@@ -33,6 +33,7 @@ pub fn config() -> CoreConfig {
         generic_resources: [].into(),
         devices: [].into(),
         unsupported_limits: Default::default(),
+        memory_limit_bytes: None,
     };
     let parallelism = Parallelism { prepare: 2, start: 1, remove: 1 };
     let managers = vec!["m1:1".to_owned()];

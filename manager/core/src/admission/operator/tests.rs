@@ -34,6 +34,7 @@ impl Accounts {
     /// Admits and applies the command, and returns its actions.
     fn run(&mut self, command: impl Command) -> Result<Vec<Action>, String> {
         let decision = command.admit(&mut Admission {
+            try_placement: &|_, _| Vec::new(),
             store: &self.store,
             committed_store: &self.store,
             now: self.now,

@@ -133,6 +133,9 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
         let failure = failure.map(|reason| reason + &route_access::opened_routes_suffix(&before, &after));
         let opened = route_access::lost_protection_warnings(&before, &after);
         self.warnings.extend(opened);
+        if dry_run {
+            self.warnings.extend((self.admission.try_placement)(&self.stack, &self.store));
+        }
         let current = self.store.stack(&self.stack);
         let base = current.map_or(0, |stack| stack.version);
         let exists = current.is_some_and(|stack| stack.status.state != StackState::Removing);
@@ -239,6 +242,7 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
             is_outdated,
             programs_on_port,
             has_started: self.admission.has_started,
+            try_placement: self.admission.try_placement,
             volume_reports,
             raft_status,
             claims,

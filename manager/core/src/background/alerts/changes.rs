@@ -10,13 +10,14 @@ use super::Alert;
 
 /// A problem must be present, or absent, for this long before the change is sent.
 const DEBOUNCE_TIME: Duration = Duration::from_secs(5);
-/// The time that a new leader needs to detect existing problems again. A stuck health check takes longest, at 60 s.
+/// The time that a new leader needs to detect existing problems again. Full memory takes longest, at 75 s.
 const REDISCOVERY_TIME: Duration = Duration::from_secs(90);
 
 pub struct AlertInputs<'a> {
     problems: &'a [Problem],
     /// Each rollback is announced like a warning, and resolved when the overview no longer lists it.
     rollbacks: &'a [Problem],
+    full_nodes: &'a [Problem],
     all_nodes_known: bool,
     /// The problem IDs of services with missing replicas. Their alerts stay open even if the problem disappears.
     degraded_services: BTreeSet<String>,
@@ -29,6 +30,7 @@ impl<'a> AlertInputs<'a> {
         Self {
             problems: &overview.problems,
             rollbacks: &overview.rollbacks,
+            full_nodes: &overview.full_nodes,
             all_nodes_known: overview.nodes.iter().all(|it| it.view.state != NodeState::Unknown),
             degraded_services: degraded.map(|it| Problem::id_for_service(&it.id)).collect(),
         }
@@ -55,8 +57,12 @@ impl ProblemTracker {
             self.0.clear();
             return Vec::new();
         }
-        let problems =
-            status.problems.iter().chain(status.rollbacks).filter(|it| it.id != Problem::WEBHOOK_ID);
+        let problems = status
+            .problems
+            .iter()
+            .chain(status.rollbacks)
+            .chain(status.full_nodes)
+            .filter(|it| it.id != Problem::WEBHOOK_ID);
         for problem in problems.clone() {
             self.0.entry(problem.id.clone()).or_insert(SeenInterval { first: now, last: now }).last = now;
         }
@@ -106,6 +112,7 @@ mod tests {
             let status = AlertInputs {
                 problems: &problems,
                 rollbacks: &[],
+                full_nodes: &[],
                 all_nodes_known: !facts.contains("unknown"),
                 degraded_services: facts.contains("degraded").then(|| "a".to_owned()).into_iter().collect(),
             };
@@ -124,6 +131,7 @@ mod tests {
             let status = AlertInputs {
                 problems: &problems,
                 rollbacks: &[],
+                full_nodes: &[],
                 all_nodes_known: true,
                 degraded_services: BTreeSet::new(),
             };
@@ -138,6 +146,7 @@ mod tests {
     fn a_rollback_is_sent_once_even_if_the_leader_changes() {
         let rollbacks = [Problem { is_warning: true, ..problem("a") }];
         let status = AlertInputs {
+            full_nodes: &[],
             problems: &[],
             rollbacks: &rollbacks,
             all_nodes_known: true,

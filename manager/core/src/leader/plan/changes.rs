@@ -1,5 +1,7 @@
 //! Applies committed changes and agents' reports to the scheduler, and marks the services and slots that they affect.
 
+use std::collections::BTreeSet;
+
 use swarm_model::{
     DesiredState, NodeId, Service, ServiceId, ServiceSpec, Task, TaskId, TaskState, Timestamp,
 };
@@ -7,6 +9,7 @@ use swarm_model::{
 use super::Planner;
 use super::node_condition::node_condition;
 use crate::observed::fleet::Fleet;
+use crate::observed::memory::ObservedMemory;
 use crate::observed::{ObservedState, ObservedTask};
 use crate::orchestrator::NodeCondition;
 use crate::store::Store;
@@ -61,6 +64,29 @@ impl Planner {
     fn wake_colocated(&mut self, spec: &ServiceSpec, store: &Store) {
         store.colocated_services(spec).for_each(|service| self.wake_service(service.id));
         self.state.retry_placement_groups(store);
+    }
+
+    /// Updates the scheduler's estimates. No service becomes dirty, because estimates only rank nodes.
+    pub fn memory_reported(
+        &mut self,
+        node: NodeId,
+        services: BTreeSet<ServiceId>,
+        memory: &ObservedMemory,
+        now: Timestamp,
+    ) {
+        let scheduler = &mut self.state.scheduler;
+        scheduler.set_outside_use(node, memory.node(node, now).map(|it| it.outside_bytes));
+        for service in services {
+            scheduler.set_peak(service, memory.services.get(&service).map(|it| it.recent_bytes()));
+        }
+        if !scheduler.has_estimates() {
+            self.refresh_estimates(memory, now);
+        }
+    }
+
+    pub(super) fn refresh_estimates(&mut self, memory: &ObservedMemory, now: Timestamp) {
+        memory.expired_nodes(now).for_each(|node| self.state.scheduler.set_outside_use(node, None));
+        self.state.scheduler.set_typical_task(memory.typical_task_bytes(now));
     }
 
     pub fn refresh_node(&mut self, id: NodeId, fleet: &Fleet, store: &Store) {
@@ -139,6 +165,7 @@ impl Planner {
 
     pub fn task_created(&mut self, task: &Task, observed: &mut ObservedState, store: &Store) {
         self.state.add_task(task, store);
+        self.state.record_move(task, store);
         self.dirty_slots.mark_slot(task);
         if task.node.is_none() {
             // An unplaced task sends no status, so reconcile now to set the deadline of an update that waits for it.

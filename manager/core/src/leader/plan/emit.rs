@@ -5,11 +5,13 @@ use std::collections::BTreeSet;
 use swarm_model::{DesiredState, Service, ServiceId, Task, UpdateState, UpdateStatus, legacy_text};
 
 use super::allocate::TaskLocations;
+use super::free_capacity::CapacityMoves;
 use super::inherited_ports::PortInheritance;
 use super::place::{TasksToPlace, placement_key};
 use super::{PlanDraft, Planner};
 use crate::admission;
 use crate::orchestrator::{ServicePlan, TaskAction};
+use crate::placement::can_move;
 use crate::store::{Action, NewTask, ServiceRecord, ServiceUpdate, Store};
 use crate::views::ApiError;
 
@@ -30,7 +32,7 @@ impl Planner {
             draft.changed_services.insert(service.id);
         }
         self.state.apply_to_scheduler(&plan.actions, service.id, draft);
-        let mut wanted = created_tasks(service, &plan.actions, draft.store);
+        let mut wanted = created_tasks(service, &plan.actions, &self.capacity_moves, draft.store);
         let replacements = waiting_replacements(service.id, &plan.actions, draft.store);
         for task in &replacements {
             if let Some(key) = placement_key(service, task.revision, task.slot, draft.store) {
@@ -90,13 +92,20 @@ fn pause_instead_of_rollback(service: &Service, plan: &mut ServicePlan, error: &
     *plan = ServicePlan { update, ..ServicePlan::default() };
 }
 
-fn created_tasks(service: &Service, actions: &[TaskAction], store: &Store) -> TasksToPlace {
+fn created_tasks(
+    service: &Service,
+    actions: &[TaskAction],
+    moves: &CapacityMoves,
+    store: &Store,
+) -> TasksToPlace {
     let mut created = TasksToPlace::new();
     for action in actions {
         if let TaskAction::Create { id, slot, revision, .. } = action
-            && let Some(key) = placement_key(service, *revision, *slot, store)
+            && let Some((revision, node)) = placement_key(service, *revision, *slot, store)
         {
-            created.entry(key).or_default().push(*id);
+            let node = node
+                .or_else(|| moves.destination(service.id, *slot, store).filter(|_| can_move(service, store)));
+            created.entry((revision, node)).or_default().push(*id);
         }
     }
     created

@@ -3,15 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use swarm_model::{
-    NodeId, Placement, SINGLE_REPLICA_SLOT, Service, ServiceId, ServiceSpec, TaskId, TaskState, Volume,
-};
+use swarm_model::{NodeId, SINGLE_REPLICA_SLOT, Service, ServiceId, ServiceSpec, TaskId, TaskState, Volume};
 
 use super::allocate::{AddressShortage, TaskLocations};
 use super::outdated_volumes::outdated_volume_reason;
 use super::{PlanDraft, Planner};
 use crate::orchestrator::is_equivalent;
-use crate::placement::{host_ports, placement_request};
+use crate::placement::{host_ports, placement_request, with_group_constraints};
 use crate::scheduler::reason::{BlockReason, UnplacedReason};
 use crate::scheduler::{PlacementPlan, PlacementRequest};
 use crate::store::{Action, Store, VolumeLocation};
@@ -167,6 +165,7 @@ impl Planner {
             Some(group) => self.place_first_of_group(group, request, draft),
             None => self.place_near_layer(request, draft),
         };
+        self.capacity_moves.record_placement(&request, &plan.placed, draft.now);
         if let (VolumeLocation::Undecided, Some((_, node))) = (home, plan.placed.first()) {
             draft.add_stack_data(spec, *node);
         }
@@ -188,7 +187,12 @@ impl Planner {
 
     /// Places the tasks. A single replica prefers the node that has its previous container's writable layer.
     fn place_near_layer(&mut self, request: PlacementRequest<'_>, draft: &PlanDraft<'_>) -> PlacementPlan {
-        let fits = |node: &NodeId| self.state.scheduler.fits_soon_on(*node, &request);
+        let scheduler = &self.state.scheduler;
+        let keeps_files = || draft.store.service(request.service).is_some_and(|it| it.spec.keeps_identity());
+        let fits = |node: &NodeId| {
+            scheduler.fits_soon_on(*node, &request)
+                && (keeps_files() || !scheduler.would_overload(*node, &request))
+        };
         let required_node =
             request.required_node.or_else(|| node_with_writable_layer(draft.store, &request).filter(fits));
         self.state.scheduler.place_tasks(draft.now, &PlacementRequest { required_node, ..request })
@@ -201,9 +205,7 @@ impl Planner {
         request: PlacementRequest<'_>,
         draft: &mut PlanDraft<'_>,
     ) -> PlacementPlan {
-        let all = request.placement.constraints.iter().chain(draft.store.group_constraints(group));
-        let constraints = all.cloned().collect::<BTreeSet<_>>().into_iter().collect();
-        let placement = Placement { constraints, ..request.placement.clone() };
+        let placement = with_group_constraints(request.placement, Some(group), draft.store);
         let tasks = request.tasks.get(..1).unwrap_or_default();
         let plan = self.place_near_layer(PlacementRequest { placement: &placement, tasks, ..request }, draft);
         if !plan.placed.is_empty() {

@@ -8,30 +8,36 @@
 
 use std::time::Duration;
 
-use swarm_model::{
-    MountKind, PortMode, ServiceId, ServiceSpec, Task, TaskId, TaskState, Timestamp, UpdateOrder,
-};
+use swarm_model::{ServiceId, Task, TaskId, TaskState, Timestamp};
 
 use super::Planner;
 use crate::observed::ObservedState;
 use crate::orchestrator;
-use crate::placement::{host_ports, placement_request};
+use crate::placement::{can_move, host_ports, placement_request};
 use crate::store::Store;
 
 /// A new leader waits this long before rebalancing, because it has no record of which nodes have just returned.
-pub const FIRST_REBALANCE_DELAY: Duration = Duration::from_secs(30);
+const FIRST_REBALANCE_DELAY: Duration = Duration::from_secs(30);
 pub const REBALANCE_INTERVAL: Duration = Duration::from_secs(2);
 /// The maximum number of tasks that move at the same time, at most one per service.
 const MAX_PARALLEL_MOVES: usize = 5;
 /// The number of services that one pass checks, which takes a few milliseconds if they are large.
 const SERVICES_PER_PASS: usize = 128;
 /// A task stays on its node if its replacement is not running within this time.
-const REBALANCE_MOVE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+pub(super) const REBALANCE_MOVE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 impl Planner {
     pub fn rebalance(&mut self, observed: &ObservedState, store: &Store, now: Timestamp) {
+        self.refresh_estimates(&observed.memory, now);
         self.expire_rebalance_moves(store, now);
+        self.end_capacity_moves(store, now);
         if self.state.uncommitted_tasks.is_some() || observed.fleet.has_unresponsive_agent() {
+            return;
+        }
+        if self.state.rebalancing_tasks.is_empty() {
+            self.free_capacity(observed, store, now);
+        }
+        if now.since(observed.elected_at) < FIRST_REBALANCE_DELAY || self.capacity_moves.is_active() {
             return;
         }
         let first = self.state.rebalance_cursor.take().unwrap_or(ServiceId::from_u128(0));
@@ -58,6 +64,7 @@ impl Planner {
             .filter(|(_, since)| now.since(**since) >= REBALANCE_MOVE_TIMEOUT);
         for task in late.map(|(task, _)| *task).collect::<Vec<_>>() {
             self.state.rebalancing_tasks.remove(&task);
+            self.state.moved_tasks.insert(task, now);
             store.task(task).into_iter().for_each(|task| self.mark_dirty(task));
         }
     }
@@ -73,12 +80,7 @@ impl Planner {
         let record = store.service_record(id)?;
         let service = &record.service;
         let replicas = service.replicas();
-        if replicas < 2
-            || service.spec.mode.is_job()
-            || observed.serving.running_count(id) != replicas
-            || !can_rebalance(&service.spec)
-            || store.colocated_services(&service.spec).next().is_some()
-        {
+        if replicas < 2 || observed.serving.running_count(id) != replicas || !can_move(service, store) {
             return None;
         }
         let slots = self.dirty_slots.for_service(id)?;
@@ -94,26 +96,15 @@ impl Planner {
         let request = placement_request(service, service.revision, &ports, None, &[])?;
         let node = self.state.scheduler.crowded_node(now, &request)?;
         let runs = |task: &&Task| {
-            task.service == id && observed.tasks.state(task.id) == Some(TaskState::Running) && task.is_live()
+            task.service == id
+                && observed.tasks.state(task.id) == Some(TaskState::Running)
+                && task.is_live()
+                && observed.memory.has_anonymous_volumes(node, task.id) != Some(true)
         };
-        // Moving the newest task causes the least disruption.
+        // Moving the newest task causes the least disruption, unless it has moved before.
         let tasks = store.tasks_on_node(node).map(|task| &**task).filter(runs);
-        tasks.max_by_key(|task| (task.created_at, task.id)).map(|task| task.id)
+        tasks
+            .max_by_key(|task| (!self.state.moved_tasks.contains_key(&task.id), task.created_at, task.id))
+            .map(|task| task.id)
     }
-}
-
-/// Whether a replacement may start elsewhere while the old task runs, and the move leaves no data behind.
-fn can_rebalance(spec: &ServiceSpec) -> bool {
-    let data = spec.task.container.mounts.iter().any(|mount| match mount.kind {
-        MountKind::Volume { .. } => true,
-        MountKind::Bind { .. } | MountKind::Nfs { .. } => !mount.read_only,
-        MountKind::Anonymous { .. } | MountKind::Tmpfs { .. } => false,
-    });
-    // Two tasks of a slot would compete for the host port, the generic resource or the per-node replica limit.
-    let is_exclusive = spec.ports.iter().any(|port| port.mode == PortMode::Host)
-        || !spec.task.container.generic_resources.is_empty()
-        || spec.task.placement.max_replicas_per_node.is_some();
-    let usual = if is_exclusive { UpdateOrder::StopFirst } else { UpdateOrder::StartFirst };
-    let stays = data || spec.keeps_data() || spec.is_fenced() || spec.has_static_address();
-    !stays && spec.update.order.unwrap_or(usual) == UpdateOrder::StartFirst
 }

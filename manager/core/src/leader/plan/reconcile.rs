@@ -1,9 +1,11 @@
 //! Reconciles one service through the orchestrator, and adds as many of the resulting actions to the log entry as fit.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use swarm_model::{Service, ServiceId, ServiceSpec, Task, TaskState, Timestamp, UpdateState, UpdateStatus};
+use swarm_model::{
+    NodeId, Service, ServiceId, ServiceSpec, Task, TaskState, Timestamp, UpdateState, UpdateStatus,
+};
 
 use super::capacity::CapacityCheck;
 use super::dependencies::{dependency_forcing_restart, is_crash_tolerated};
@@ -15,6 +17,7 @@ use crate::orchestrator::{
     self, DataLocation, DependencyWaits, PrimaryState, ServiceInput, ServicePlan, TaskAction, TaskInput,
 };
 use crate::randomness::IdGenerator;
+use crate::scheduler::spread_value;
 use crate::store::{Action, ServiceRecord, ServiceUpdate, Store, VolumeLocation};
 use crate::watch::ChangeTracker;
 
@@ -57,6 +60,7 @@ impl Planner {
             clean_slots: known.map_or(&nothing, |known| &known.clean),
             dependency_waits,
             global_slots: self.state.global_slots(&record.service, store, draft.observed),
+            spread_labels: spread_labels(&record.service, &tasks, store),
             has_sidecar_data: store.has_sidecar_data(&record.service.spec),
             canary_sample: draft.observed.traffic.canary_sample(id).copied(),
         };
@@ -243,4 +247,15 @@ fn slot_data_location(task: &Task, record: &ServiceRecord, store: &Store) -> Dat
 fn take_excess_actions(plan: &mut ServicePlan) -> Vec<TaskAction> {
     let whole = plan.update.is_some() || plan.rollback_to.is_some() || plan.actions.len() <= MAX_PLAN_ACTIONS;
     if whole { Vec::new() } else { plan.actions.split_off(MAX_PLAN_ACTIONS) }
+}
+
+fn spread_labels<'a>(
+    service: &Service,
+    tasks: &[&Arc<Task>],
+    store: &'a Store,
+) -> BTreeMap<NodeId, Vec<&'a str>> {
+    let preferences = &service.spec.task.placement.preferences;
+    let nodes =
+        tasks.iter().take_while(|_| !preferences.is_empty()).filter_map(|task| store.node(task.node?));
+    nodes.map(|node| (node.id, preferences.iter().map(|by| spread_value(by, node)).collect())).collect()
 }

@@ -39,7 +39,7 @@ impl PlanDraft<'_> {
         }
         let nodes = store.nodes().map(|node| &**node);
         let nodes = nodes.filter(|node| constraints.iter().all(|it| it.matches(node))).filter(fits);
-        nodes.map(|node| node.id).min_by_key(|node| plan.reserved_on_node(*node).1)
+        plan.scheduler.best_of(nodes.map(|node| node.id), request)
     }
 
     pub(super) fn add_stack_data(&mut self, spec: &ServiceSpec, node: NodeId) {

@@ -3,9 +3,10 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use swarm_model::{NodeId, Service};
+use swarm_model::NodeId;
 
 use super::UsedSlotNumbers;
+use crate::orchestrator::input::ServiceInput;
 use crate::orchestrator::plan_builder::PlanBuilder;
 use crate::orchestrator::slot::Slot;
 use crate::orchestrator::{StatusReason, canary, is_equivalent};
@@ -14,7 +15,7 @@ use crate::orchestrator::{StatusReason, canary, is_equivalent};
 pub(super) fn surplus_slots(
     slots: &[Slot<'_>],
     replicas: u32,
-    service: &Service,
+    input: &ServiceInput<'_>,
     builder: &mut PlanBuilder<'_>,
 ) -> BTreeSet<u32> {
     let surplus = slots.len().saturating_sub(replicas as usize);
@@ -26,8 +27,20 @@ pub(super) fn surplus_slots(
             .add_reason(StatusReason::ScaleDownWaits { surplus: u32::try_from(surplus).unwrap_or(u32::MAX) });
         return BTreeSet::new();
     }
-    let mut ranks = removal_ranks(slots);
+    let (service, mut ranks) = (input.service, removal_ranks(slots));
     ranks.sort_unstable();
+    for depth in (1..=service.spec.task.placement.preferences.len()).rev() {
+        let mut sizes = BTreeMap::new();
+        for rank in ranks.iter_mut().rev().filter(|rank| rank.placed) {
+            let size = sizes
+                .entry(rank.node.and_then(|node| input.spread_labels.get(&node)?.get(..depth)))
+                .or_insert(0);
+            *size += 1;
+            rank.slots_in_group = Reverse(*size);
+        }
+        // The sort is stable, so the inner groups break ties.
+        ranks.sort_by_key(|rank| (rank.placed, rank.slots_in_group));
+    }
     if let Some(update) = service.canary_step().and(service.update.as_ref()) {
         // Remove canary replicas first: the old version must remain for comparison, and the update recreates canaries.
         let is_canary = |slot: &&Slot<'_>| slot.live_tasks().any(|task| task.revision > update.from_revision);
@@ -49,15 +62,16 @@ pub(super) fn missing_slot_numbers(used: &mut UsedSlotNumbers<'_>, replicas: u32
     (count, if count == 0 { Vec::new() } else { free.take(count.min(super::MAX_CREATED_TASKS)).collect() })
 }
 
-/// The order in which slots are removed: unplaced slots first, then slots on the node with the most slots, then slots
-/// without a running task, then the highest number.
+/// The order in which slots are removed: unplaced slots first, then slots in the spread group and on the node with the
+/// most slots, then slots without a running task, then the highest number.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct RemovalRank {
     placed: bool,
-    /// The number of slots on this slot's node, not counting those that are removed before it.
-    slots_on_node: Reverse<usize>,
+    /// The number of slots on this slot's node or in its spread group, not counting those that are removed before it.
+    slots_in_group: Reverse<usize>,
     running: bool,
     slot: Reverse<u32>,
+    node: Option<NodeId>,
 }
 
 fn removal_ranks(slots: &[Slot<'_>]) -> Vec<RemovalRank> {
@@ -71,9 +85,10 @@ fn removal_ranks(slots: &[Slot<'_>]) -> Vec<RemovalRank> {
         here.sort_unstable();
         here.into_iter().enumerate().map(move |(before, (running, slot))| RemovalRank {
             placed: node.is_some(),
-            slots_on_node: Reverse(if node.is_some() { before + 1 } else { 0 }),
+            slots_in_group: Reverse(if node.is_some() { before + 1 } else { 0 }),
             running: running.0,
             slot: Reverse(slot),
+            node,
         })
     };
     by_node.into_iter().flat_map(rank_node).collect()

@@ -231,6 +231,7 @@ impl World {
         });
         let (service, removed) = (&self.service, self.removed);
         let input = ServiceInput {
+            spread_labels: BTreeMap::new(),
             service,
             removed,
             leader_since: START,

@@ -77,6 +77,7 @@ impl RandomCluster {
                 generic_resources: [("gpu".to_owned(), GenericSupply::Count(self.roll(0..4)))].into(),
                 devices: [].into(),
                 unsupported_limits: Default::default(),
+                memory_limit_bytes: None,
             },
             index: number as u16,
             next_address: 0,
@@ -152,6 +153,7 @@ impl RandomCluster {
             generic_resources: &needs.generic_resources,
             required_node: None,
             is_global: false,
+            starts_first: true,
             tasks: &tasks,
         };
         let plan = self.scheduler.place_tasks(Timestamp::ZERO, &request);

@@ -257,6 +257,7 @@ impl SchedulerPair {
                 generic_resources: [("gpu".to_owned(), GenericSupply::Count(u64::from(cpu % 3)))].into(),
                 devices: if cpu % 2 == 0 { [DEVICE.to_owned()].into() } else { [].into() },
                 unsupported_limits: Default::default(),
+                memory_limit_bytes: None,
             },
             index: id.into(),
             next_address: 0,
@@ -408,6 +409,7 @@ impl TaskShape {
             host_ports,
             required_node: self.only.map(node_id),
             is_global: false,
+            starts_first: true,
             tasks,
             generic_resources: gpus(self.memory),
         }

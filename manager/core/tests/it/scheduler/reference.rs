@@ -44,7 +44,7 @@ impl Held {
 /// The largest cluster in which the scheduler checks every node, and so always breaks ties by the lowest load.
 const MAX_FULL_SCAN_NODES: usize = 64;
 
-type Score = (u32, u32, NodeId);
+type Score = (u32, bool, u32, NodeId);
 
 impl ReferenceScheduler {
     /// Checks the real scheduler's placements against the reference rules, and records them.
@@ -85,7 +85,7 @@ impl ReferenceScheduler {
         let node = &self.nodes[&node].node;
         let group: Vec<String> =
             request.placement.preferences.iter().take(1).map(|by| label_value(by, node)).collect();
-        let (replicas, _, _) = self.score(request, node);
+        let (replicas, ..) = self.score(request, node);
         (self.is_last_choice(now, request, node.id), self.tasks_in_group(request, &group), replicas)
     }
 
@@ -95,7 +95,7 @@ impl ReferenceScheduler {
         let (failing, healthy): (Vec<&Node>, Vec<&Node>) =
             fitting.into_iter().partition(|node| self.is_last_choice(now, request, node.id));
         let choice = if healthy.is_empty() { failing } else { healthy };
-        self.choose(request, &choice, &mut Vec::new()).map(|(_, _, node)| node)
+        self.choose(request, &choice, &mut Vec::new()).map(|(.., node)| node)
     }
 
     fn choose(
@@ -140,7 +140,20 @@ impl ReferenceScheduler {
 
     fn score(&self, request: &PlacementRequest<'_>, node: &Node) -> Score {
         let replicas = self.tasks_on(node.id).filter(|placed_task| placed_task.counts_for(request)).count();
-        (replicas as u32, self.tasks_on(node.id).count() as u32, node.id)
+        let replaced = self.tasks_on(node.id).filter(|it| it.service == request.service && !it.stays).count();
+        let is_tight = |of: fn(Resources) -> u64| {
+            let (each, reserved) =
+                (of(request.reservations), self.tasks_on(node.id).map(|it| of(it.reservations)).sum::<u64>());
+            each > 0
+                && (reserved + each).saturating_sub(each * replaced as u64)
+                    > of(node.engine.resources) / 100 * 80
+        };
+        (
+            replicas as u32,
+            is_tight(|it| it.cpu_nanos) || is_tight(|it| it.memory_bytes),
+            (self.tasks_on(node.id).count() - replaced) as u32,
+            node.id,
+        )
     }
 
     fn tasks_on(&self, node: NodeId) -> impl Iterator<Item = &Held> {

@@ -138,6 +138,7 @@ impl Scenario {
             generic_resources: words.generic.clone(),
             devices: words.placement.devices.iter().cloned().collect(),
             unsupported_limits: Default::default(),
+            memory_limit_bytes: None,
         };
         let node = Node {
             id,
@@ -294,6 +295,7 @@ impl CommandArgs {
             host_ports: &self.ports,
             required_node: self.data_node.as_ref().map(|node| nodes[node]),
             is_global: false,
+            starts_first: true,
             tasks,
             generic_resources: &self.generic_need,
         }

@@ -145,7 +145,7 @@ pub fn prod() -> v1::ClusterOverview {
         expected_end: today_at(13, 24),
         undo: Some(remedy("", "swarmctl service rollback shop_web")),
     };
-    v1::ClusterOverview {
+    v1::ClusterOverview { notices: Vec::new(),
         at: NOW,
         verdict: "Two services and one node need attention".to_owned(),
         detail: "The other 17 services are running normally. 11 of 12 nodes are ready, all 3 managers are reachable."

@@ -490,6 +490,9 @@ fn others(operation: &str, target: &Objects) -> Vec<Case> {
         "Overview/Get" | "Overview/Watch" => [String::new(), target.name("ledger")]
             .map(|it| case!(Filtered, GetOverviewRequest, r#where: it))
             .into(),
+        "Overview/GetCapacity" => [String::new(), target.name("ledger")]
+            .map(|it| case!(Filtered, GetCapacityRequest, name: it))
+            .into(),
         "Overview/Explain" => {
             let objects = [target.name("ledger"), service(), task()]
                 .map(|it| case!(Rejected, ExplainRequest, object: it));

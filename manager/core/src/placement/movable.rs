@@ -1,0 +1,72 @@
+//! Decides which tasks the leader may move on its own initiative. A move must lose nothing and repeat no work.
+
+use std::time::Duration;
+
+use swarm_model::{MountKind, NodeId, Service, ServiceKind, ServiceMode, Task, Timestamp, UpdateOrder};
+
+use super::PlanState;
+use crate::observed::ObservedState;
+use crate::orchestrator::{has_no_pending_update, may_run_to_completion};
+use crate::scheduler::MovableTask;
+use crate::store::Store;
+
+/// A moved task frees capacity only for a need that arose at least this long after its move.
+const MOVE_COOLDOWN: Duration = Duration::from_hours(1);
+
+/// Whether a replacement may start elsewhere while the old task runs, and the move leaves no data behind.
+pub(crate) fn can_move(service: &Service, store: &Store) -> bool {
+    let spec = &service.spec;
+    let has_storage = spec.task.container.mounts.iter().any(|mount| match mount.kind {
+        MountKind::Volume { .. } => true,
+        MountKind::Bind { .. } | MountKind::Nfs { .. } | MountKind::Anonymous { .. } => !mount.read_only,
+        MountKind::Tmpfs { .. } => false,
+    });
+    matches!(spec.mode, ServiceMode::Replicated { .. })
+        && !has_storage
+        && !spec.keeps_identity()
+        && !may_run_to_completion(spec)
+        && spec.update_order(&spec.update) == UpdateOrder::StartFirst
+        && spec.task.placement.group.is_none()
+        && has_no_pending_update(service)
+        && !service.lifecycle().stops_tasks()
+        && store.colocated_services(spec).next().is_none()
+        && store.kind_of(service) == ServiceKind::Server
+}
+
+impl PlanState {
+    /// Returns the node's tasks that may free capacity for a need that arose at `needed_since`.
+    pub fn movable_tasks<'a>(
+        &self,
+        node: NodeId,
+        needed_since: Timestamp,
+        store: &'a Store,
+        observed: &ObservedState,
+    ) -> Vec<MovableTask<'a>> {
+        let movable = store.tasks_on_node(node).filter(|task| task.is_live()).filter_map(|task| {
+            let service = store.service(task.service)?;
+            let may_move = observed.memory.has_anonymous_volumes(node, task.id) == Some(false)
+                && observed.serving.is_running(task.id)
+                && self.moved_tasks.get(&task.id).is_none_or(|at| *at + MOVE_COOLDOWN <= needed_since)
+                && store
+                    .tasks_of_slot(task.service, task.slot)
+                    .all(|it| it.id == task.id || it.outcome.is_some())
+                && can_move(service, store);
+            may_move.then_some(MovableTask {
+                id: task.id,
+                revision: service.revision,
+                placement: &service.spec.task.placement,
+            })
+        });
+        movable.collect()
+    }
+
+    /// Remembers a new task if it replaces a moving one.
+    pub fn record_move(&mut self, task: &Task, store: &Store) {
+        if !self.rebalancing_tasks.is_empty()
+            && let Some(since) =
+                store.tasks_of_slot(task.service, task.slot).find_map(|it| self.rebalancing_tasks.get(&it.id))
+        {
+            self.moved_tasks.insert(task.id, *since);
+        }
+    }
+}

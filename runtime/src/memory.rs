@@ -1,0 +1,94 @@
+//! Measures the memory of the host and its containers, and sets how the kernel treats them when memory runs out.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::{fs, io};
+
+use crate::cgroup::{Cgroup, CgroupError, CgroupLayout, CpusetMode, MemorySpace};
+use crate::container::Container;
+
+/// The memory that all containers below one parent cgroup share.
+#[derive(Debug, Clone)]
+pub struct HostMemory {
+    parent: Option<Cgroup>,
+    parent_ancestors: usize,
+}
+
+impl HostMemory {
+    pub fn new(cgroup_parent: &str) -> Self {
+        let parent = CgroupLayout::detect()
+            .ok()
+            .map(|it| it.cgroup(Path::new(""), cgroup_parent, CpusetMode::Inherited));
+        Self { parent, parent_ancestors: cgroup_parent.matches('/').count() }
+    }
+
+    /// Returns the smaller of the host's memory and the cgroup's limit. Reclaimable caches count as free.
+    pub fn measure(&self) -> Option<MemorySpace> {
+        let host = parse_meminfo(&fs::read_to_string("/proc/meminfo").ok()?)?;
+        Some(self.parent.as_ref().map_or(host, |parent| parent.usable_memory(host)))
+    }
+
+    /// Makes the containers' [`Container::protect_memory`] settings effective.
+    pub fn protect_containers(&self) -> Result<(), CgroupError> {
+        self.parent.as_ref().map_or(Ok(()), |parent| parent.protect_children(self.parent_ancestors))
+    }
+}
+
+fn parse_meminfo(text: &str) -> Option<MemorySpace> {
+    let field = |name: &str| {
+        let value = text.lines().find_map(|line| line.strip_prefix(name))?;
+        value.split_whitespace().next()?.parse::<u64>().ok()?.checked_mul(1024)
+    };
+    let total_bytes = field("MemTotal:").filter(|it| *it > 0)?;
+    Some(MemorySpace { total_bytes, used_bytes: total_bytes.saturating_sub(field("MemAvailable:")?) })
+}
+
+/// The OOM score adjustment that was last written to a container, and the processes that got it.
+#[derive(Debug, Default)]
+pub struct AppliedOomScore(i32, BTreeSet<i32>);
+
+impl Container {
+    /// Returns the memory in use without the page cache.
+    pub fn unreclaimable_bytes(&self) -> io::Result<u64> {
+        self.cgroup.unreclaimable_bytes()
+    }
+
+    /// Makes the kernel reclaim other memory first while the container uses less than `bytes`, on cgroup v2.
+    pub fn protect_memory(&self, bytes: u64) -> Result<(), CgroupError> {
+        self.cgroup.protect_memory(bytes)
+    }
+
+    pub fn largest_process_bytes(&self) -> u64 {
+        let resident_pages = |pid: i32| {
+            fs::read_to_string(format!("/proc/{pid}/statm")).ok()?.split(' ').nth(1)?.parse::<u64>().ok()
+        };
+        self.host_pids().into_iter().filter_map(resident_pages).max().unwrap_or(0)
+            * rustix::param::page_size() as u64
+    }
+
+    /// Sets the OOM score adjustment of the processes that do not have it yet.
+    pub fn set_oom_score(&self, score: i32, applied: &mut AppliedOomScore) {
+        let pids = self.host_pids();
+        for pid in pids.iter().filter(|pid| applied.0 != score || !applied.1.contains(pid)) {
+            // The process may have exited.
+            let _ = fs::write(format!("/proc/{pid}/oom_score_adj"), score.to_string());
+        }
+        *applied = AppliedOomScore(score, pids);
+    }
+
+    fn host_pids(&self) -> BTreeSet<i32> {
+        self.cgroup.member_pids().unwrap_or_default().into_iter().map(|pid| pid.as_raw_pid()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn used_memory_is_the_total_minus_the_available() {
+        let text = "MemTotal:        1000 kB\nMemFree:          100 kB\nMemAvailable:     750 kB\n";
+        assert_eq!(parse_meminfo(text), Some(MemorySpace { total_bytes: 1_024_000, used_bytes: 256_000 }));
+        assert_eq!(parse_meminfo("MemTotal: 1000 kB\n"), None);
+    }
+}
