@@ -41,6 +41,11 @@ pub async fn expand(client: &Client, command: &mut Command) {
     {
         return expand_object_name(client, name).await;
     }
+    if let Command::Capacity(args) = command
+        && let Some(name) = &mut args.name
+    {
+        return expand_object_name(client, name).await;
+    }
     let updated = match &*command {
         Command::Service(command) => match &**command {
             ServiceCommand::Update { service, .. } => Some(service.clone()),

@@ -48,7 +48,7 @@ const EXPANDED: &[&str] = &[
 /// These commands destroy something, so they require the full name.
 const DESTRUCTIVE: &[&str] = &["service rm web", "service relocate web", "task kill web"];
 /// These commands also take other objects, whose full names take precedence. They call `expand_names` themselves.
-const ANY_OBJECT: &[&str] = &["explain web", "inspect web"];
+const ANY_OBJECT: &[&str] = &["capacity web", "explain web", "inspect web"];
 /// These commands read the Compose file and take the names in it.
 const PROJECT_COMMANDS: &[&str] =
     &["compose", "up", "down", "stack deploy", "stack plan", "stack config", "route from-traefik"];
