@@ -28,17 +28,27 @@ impl HostMemory {
         Some(self.parent.as_ref().map_or(host, |parent| parent.usable_memory(host)))
     }
 
+    /// Returns the size against which the kernel scores processes: the usable memory plus swap.
+    pub fn oom_total_bytes(&self) -> Option<u64> {
+        let swap = kib_field(&fs::read_to_string("/proc/meminfo").ok()?, "SwapTotal:");
+        let may_swap = self.parent.as_ref().is_none_or(Cgroup::may_swap);
+        Some(self.measure()?.total_bytes + swap.filter(|_| may_swap).unwrap_or(0))
+    }
+
     /// Makes the containers' [`Container::protect_memory`] settings effective.
     pub fn protect_containers(&self) -> Result<(), CgroupError> {
         self.parent.as_ref().map_or(Ok(()), |parent| parent.protect_children(self.parent_ancestors))
     }
 }
 
+/// Reads a line such as `MemTotal: 8 kB`, and returns bytes.
+fn kib_field(text: &str, name: &str) -> Option<u64> {
+    let value = text.lines().find_map(|line| line.strip_prefix(name))?;
+    value.split_whitespace().next()?.parse::<u64>().ok()?.checked_mul(1024)
+}
+
 fn parse_meminfo(text: &str) -> Option<MemorySpace> {
-    let field = |name: &str| {
-        let value = text.lines().find_map(|line| line.strip_prefix(name))?;
-        value.split_whitespace().next()?.parse::<u64>().ok()?.checked_mul(1024)
-    };
+    let field = |name| kib_field(text, name);
     let total_bytes = field("MemTotal:").filter(|it| *it > 0)?;
     Some(MemorySpace { total_bytes, used_bytes: total_bytes.saturating_sub(field("MemAvailable:")?) })
 }
@@ -58,12 +68,20 @@ impl Container {
         self.cgroup.protect_memory(bytes)
     }
 
+    pub fn swapped_bytes(&self) -> u64 {
+        self.cgroup.swapped_bytes()
+    }
+
+    /// Returns the resident and swapped memory of the largest process.
     pub fn largest_process_bytes(&self) -> u64 {
-        let resident_pages = |pid: i32| {
-            fs::read_to_string(format!("/proc/{pid}/statm")).ok()?.split(' ').nth(1)?.parse::<u64>().ok()
-        };
-        self.host_pids().into_iter().filter_map(resident_pages).max().unwrap_or(0)
-            * rustix::param::page_size() as u64
+        let statuses = self
+            .host_pids()
+            .into_iter()
+            .filter_map(|pid| fs::read_to_string(format!("/proc/{pid}/status")).ok());
+        statuses
+            .map(|text| ["VmRSS:", "VmSwap:"].iter().filter_map(|name| kib_field(&text, name)).sum())
+            .max()
+            .unwrap_or(0)
     }
 
     /// Sets the OOM score adjustment of the processes that do not have it yet.

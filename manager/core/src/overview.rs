@@ -29,6 +29,7 @@ mod route_auth;
 mod routes;
 mod service;
 mod shortfalls;
+mod sizing;
 mod slot;
 mod slot_causes;
 mod view;

@@ -74,6 +74,9 @@ pub struct Cluster {
     /// Where removed services left bind-mount data, oldest first. A recreated service returns to those nodes.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub removed_binds: Vec<crate::RemovedBinds>,
+    /// When an upgrade brought placement by memory. It leaves older services and tasks as they are.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_placement_since: Option<Timestamp>,
     /// The last delivery error, while deliveries to the alert webhook keep failing.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub alert_failure: Option<String>,
@@ -298,5 +301,14 @@ impl Cluster {
 
     pub fn address_block_index(address: Ipv4Addr) -> u32 {
         address.to_bits() >> (32 - Self::NODE_BLOCK_PREFIX)
+    }
+}
+
+impl Cluster {
+    pub const MEMORY_PLACEMENT_FORMAT: u32 = 15;
+
+    pub fn predates_memory_placement(&self, created_at: Timestamp) -> bool {
+        self.format < Self::MEMORY_PLACEMENT_FORMAT
+            || self.memory_placement_since.is_some_and(|since| created_at < since)
     }
 }

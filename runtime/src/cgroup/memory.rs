@@ -24,6 +24,24 @@ impl Cgroup {
         unreclaimable_bytes(self.directory_for(Controller::Memory).ok_or(io::ErrorKind::Unsupported)?)
     }
 
+    pub fn may_swap(&self) -> bool {
+        let is_off = |path: &Path| {
+            ["memory.swap.max", "memory.swappiness"]
+                .iter()
+                .any(|name| read_number(&path.join(name)).is_ok_and(|it| it == 0))
+        };
+        !self.directory_for(Controller::Memory).is_some_and(is_off)
+    }
+
+    pub fn swapped_bytes(&self) -> u64 {
+        let read = |path: &Path| {
+            read_number(&path.join("memory.swap.current"))
+                .ok()
+                .or_else(|| find_field(&read_text(&path.join("memory.stat")).ok()?, "total_swap"))
+        };
+        self.directory_for(Controller::Memory).and_then(read).unwrap_or(0)
+    }
+
     /// Narrows the host's memory to the limits of this cgroup and its ancestors. The cgroup need not exist.
     pub fn usable_memory(&self, host: MemorySpace) -> MemorySpace {
         let (path, limit_file) = match self.legacy_directory(Controller::Memory) {
@@ -69,13 +87,16 @@ impl Cgroup {
 fn unreclaimable_bytes(path: &Path) -> io::Result<u64> {
     let (used, caches) = match read_number(&path.join("memory.current")) {
         Ok(used) => (used, &["inactive_file", "active_file", "slab_reclaimable"][..]),
-        Err(_) => (
-            read_number(&path.join("memory.usage_in_bytes"))?,
-            &["total_inactive_file", "total_active_file"][..],
-        ),
+        Err(_) => (legacy_user_bytes(path)?, &["total_inactive_file", "total_active_file"][..]),
     };
     let stat = read_text(&path.join("memory.stat"))?;
     Ok(caches.iter().filter_map(|name| find_field(&stat, name)).fold(used, u64::saturating_sub))
+}
+
+/// Leaves out kernel memory, which is mostly reclaimable caches. Cgroup v1 does not list them separately.
+fn legacy_user_bytes(path: &Path) -> io::Result<u64> {
+    let kernel = read_number(&path.join("memory.kmem.usage_in_bytes")).unwrap_or(0);
+    Ok(read_number(&path.join("memory.usage_in_bytes"))?.saturating_sub(kernel))
 }
 
 #[cfg(test)]

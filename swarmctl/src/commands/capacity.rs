@@ -33,7 +33,10 @@ pub async fn run(client: &Client, args: CapacityArgs) -> Result<()> {
     for (stack, yaml) in &report.compose {
         let owner =
             if stack.is_empty() { "services outside stacks".to_owned() } else { format!("stack {stack}") };
-        println!("\n# Suggested sizes for {owner}\n{}", yaml.trim_end());
+        println!(
+            "\n# Suggested sizes for {owner}, in place of any mem_reservation and mem_limit\n{}",
+            yaml.trim_end()
+        );
     }
     Ok(())
 }

@@ -135,6 +135,9 @@ impl World {
             let task = tasks().next().filter(|_| tasks().all(|task| self.is_task_running(task)))?;
             let nodes = || self.committed.nodes.values();
             let max_count = nodes().map(|node| on(node)).max()?;
+            if nodes().any(|node| on(node) == max_count && !self.reports_volumes(node)) {
+                return None;
+            }
             let target = nodes().find(|node| {
                 on(node) + 2 <= max_count
                     && self.fits_on_node(service, task, node)

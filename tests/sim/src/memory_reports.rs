@@ -23,7 +23,7 @@ pub struct MemoryReports {
 impl MemoryReports {
     pub fn new(seed: u64) -> Self {
         let mut rng = SimRng::new(seed, RngStream::Memory);
-        let max_task_bytes = [0, 128 << 20, 256 << 20, 1 << 30][rng.below(4)];
+        let max_task_bytes = [0, 128, 128, 128, 256, 256, 1_024, 1_024][rng.below(8)] << 20;
         Self { max_task_bytes, host_without_reports: rng.below(12), host_with_old_agent: rng.below(12), rng }
     }
 }
@@ -72,13 +72,21 @@ impl World {
         report
     }
 
+    /// Whether the leader learns that the node's tasks have no anonymous volumes, without which it moves none.
+    pub fn reports_volumes(&self, node: &Node) -> bool {
+        let MemoryReports { max_task_bytes, host_without_reports, host_with_old_agent, .. } = self.memory;
+        max_task_bytes > 0
+            && [host_without_reports, host_with_old_agent]
+                .iter()
+                .all(|host| self.hosts.get(*host).is_none_or(|it| it.node != node.id))
+    }
+
     /// Whether the reports may have led the leader to expect that another task of the service overloads the node.
     pub fn may_lack_memory(&self, service: &Service, node: &Node) -> bool {
         let tasks = self.committed.unfinished_tasks().filter(|task| task.node == Some(node.id));
         let specs = tasks.filter_map(|task| self.committed.spec_of(task)).chain([&service.spec]);
         let bytes: u64 =
             specs.map(|spec| spec.task.reservations.memory_bytes.max(self.memory.max_task_bytes)).sum();
-        self.memory.max_task_bytes > 0
-            && bytes + MAX_OUTSIDE_BYTES > node.engine.resources.memory_bytes / 100 * 95
+        bytes + MAX_OUTSIDE_BYTES > node.engine.resources.memory_bytes / 100 * 95
     }
 }

@@ -46,8 +46,8 @@ impl MemoryGuard {
         if largest_reservation_bytes == 0 && state.order.is_none() {
             return;
         }
-        let Some(memory) = self.host.measure() else { return };
-        let order = OomOrder { total_bytes: memory.total_bytes, largest_reservation_bytes };
+        let Some(total_bytes) = self.host.oom_total_bytes() else { return };
+        let order = OomOrder { total_bytes, largest_reservation_bytes };
         state.order = (largest_reservation_bytes > 0).then_some(order);
         let (mut before, mut has_new_protection) = (std::mem::take(&mut state.applied), false);
         for (task, container, reserved_bytes, has_own_score) in tasks {
@@ -59,7 +59,7 @@ impl MemoryGuard {
                 has_new_protection |= container.protect_memory(reserved_bytes).is_ok();
             }
             if !has_own_score {
-                let used_bytes = container.unreclaimable_bytes().unwrap_or(0);
+                let used_bytes = container.unreclaimable_bytes().unwrap_or(0) + container.swapped_bytes();
                 container.set_oom_score(
                     order.adjustment(reserved_bytes, used_bytes, || container.largest_process_bytes()),
                     &mut applied,

@@ -96,6 +96,7 @@ impl Command for Box<CreateCluster> {
             alert_format: swarm_model::AlertFormat::Json,
             announced_problems: [].into(),
             removed_binds: Vec::new(),
+            memory_placement_since: None,
             alert_failure: None,
             issuers: swarm_model::Issuers::default(),
             proxy: swarm_model::ProxySettings::default(),

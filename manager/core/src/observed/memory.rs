@@ -11,6 +11,7 @@ use crate::store::Store;
 /// Agents report at least every 15 s, so one report may be lost.
 const REPORT_TTL: Duration = Duration::from_secs(40);
 const MAX_REPORTED_BYTES: u64 = 1 << 50;
+const HIGH_TTL: Duration = Duration::from_secs(25);
 /// A node is nearly full above the first share, until it falls to the second.
 pub(crate) const NEARLY_FULL_PERCENT: u64 = 90;
 const RECOVERED_PERCENT: u64 = 88;
@@ -43,6 +44,8 @@ pub(crate) struct NodeMemory {
     pub outside_bytes: u64,
     pub tasks: BTreeMap<TaskId, TaskMemory>,
     pub nearly_full_since: Option<Timestamp>,
+    /// Each task's highest use in the last reports, with its time. A killed task vanishes from `tasks` before its status arrives.
+    highs: BTreeMap<TaskId, (u64, Timestamp)>,
 }
 
 #[derive(Debug, Default)]
@@ -52,6 +55,10 @@ pub(crate) struct ObservedMemory {
 }
 
 impl NodeMemory {
+    pub fn highest_bytes(&self, task: TaskId) -> u64 {
+        self.highs.get(&task).map_or(0, |(bytes, _)| *bytes)
+    }
+
     pub fn used_percent(&self) -> u64 {
         (self.used_bytes * 100).div_ceil(self.total_bytes)
     }
@@ -88,8 +95,24 @@ impl ObservedMemory {
             self.services.entry(task.service).or_default().record(memory.bytes, now);
         }
         let tasks = measured.iter().map(|(task, memory)| (task.id, *memory)).collect();
-        let mut memory =
-            NodeMemory { at: now, total_bytes, used_bytes, outside_bytes, tasks, nearly_full_since: None };
+        let mut highs = self.nodes.get_mut(&node).map(|it| std::mem::take(&mut it.highs)).unwrap_or_default();
+        highs.retain(|_, (_, at)| now.since(*at) < HIGH_TTL);
+        for (task, memory) in &measured {
+            let high = highs.entry(task.id).or_default();
+            // A nearly equal figure renews the time, so that the high of a steady task is never about to expire.
+            if memory.bytes >= high.0 / 10 * 9 {
+                *high = (memory.bytes, now);
+            }
+        }
+        let mut memory = NodeMemory {
+            at: now,
+            total_bytes,
+            used_bytes,
+            outside_bytes,
+            tasks,
+            nearly_full_since: None,
+            highs,
+        };
         memory.nearly_full_since = match self.node(node, now).and_then(|it| it.nearly_full_since) {
             Some(since) => (memory.used_percent() > RECOVERED_PERCENT).then_some(since),
             None => (memory.used_percent() > NEARLY_FULL_PERCENT).then_some(now),

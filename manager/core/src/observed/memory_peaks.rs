@@ -13,6 +13,7 @@ const RECENT_PERIOD: Duration = Duration::from_hours(1);
 const SIZING_PERIOD: Duration = Duration::from_hours(7 * 24);
 /// A longer time between two samples does not count as history.
 const MAX_SAMPLE_GAP: Duration = Duration::from_secs(60);
+const START_UP_TIME: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
 pub(crate) struct ServicePeaks {
@@ -37,6 +38,10 @@ impl ServicePeaks {
         let measured = if gap <= MAX_SAMPLE_GAP { gap } else { Duration::ZERO };
         self.recent.record(RECENT_PERIOD, Interval { start: now, peak_bytes: bytes, measured });
         self.sizing.record(SIZING_PERIOD, Interval { start: now, peak_bytes: bytes, measured });
+    }
+
+    pub fn is_settled(&self) -> bool {
+        self.sizing.0.front().is_some_and(|first| self.last_sample_at.since(first.start) >= START_UP_TIME)
     }
 
     pub fn recent_bytes(&self) -> u64 {

@@ -45,8 +45,14 @@ impl ObservedState {
                     < limit.saturating_sub(it.tasks.get(&task.id).map_or(0, |it| it.bytes))
             })
         };
-        if let Some(limit) = spec.limits.memory_bytes.filter(|limit| !is_node_nearer(*limit)) {
-            return self.memory.services.entry(task.service).or_default().record(limit, now);
+        let capacity = store.node(node).map_or(0, |it| it.engine.capacity().memory_bytes);
+        if let Some(limit) =
+            spec.limits.memory_bytes.filter(|limit| *limit < capacity && !is_node_nearer(*limit))
+        {
+            if self.memory.node(node, now).is_some() {
+                self.memory.services.entry(task.service).or_default().record(limit, now);
+            }
+            return;
         }
         let shortage = &mut self.node_facts.entry(node).or_default().memory_shortage;
         shortage.take_if(|it| now.since(it.at) >= SHORTAGE_DURATION);
@@ -68,9 +74,9 @@ impl ObservedState {
         }
         for task in store.tasks_on_node(node).filter(|task| task.outcome.is_none()) {
             let spec = store.service(task.service).and_then(|it| it.task_spec(task.revision));
-            if let Some((memory, spec)) = report.tasks.get(&task.id).zip(spec) {
+            if let Some(spec) = spec {
                 let user = shortage.users.entry((task.service, task.slot)).or_default();
-                *user = (user.0.max(memory.bytes), spec.reservations.memory_bytes);
+                *user = (user.0.max(report.highest_bytes(task.id)), spec.reservations.memory_bytes);
             }
         }
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use swarm_model::{Availability, Node, NodeId, Resources, Service, Timestamp};
 
 use super::shortfalls::describe;
+use super::sizing::{Sizing, compose_lines};
 use crate::placement::{ShortfallCause, TrialPlacement};
 use crate::store::stack_of;
 use crate::views::LeaderView;
@@ -13,8 +14,6 @@ use crate::views::wording::{
     Precision, count_with_noun, duration_in_words, join_names, node_name, short_service_name,
 };
 
-/// Suggested sizes are multiples of this.
-const SIZE_STEP_BYTES: u64 = 16 << 20;
 /// A node can be spared only if the other nodes stay below this share of their memory.
 const SPARE_FILL_PERCENT: u64 = 80;
 /// Less history than this may lack a daily peak.
@@ -73,10 +72,10 @@ impl CapacityReport {
 
     pub(crate) fn new(view: &LeaderView<'_>, mut services: Vec<&Service>, now: Timestamp) -> Self {
         let (mut report, whole) = (Self::default(), view.store.whole());
-        let largest_node = whole.nodes().map(|it| it.engine.capacity().memory_bytes).max().unwrap_or(0);
+        let sizing = Sizing::new(view);
         services.sort_by_key(|service| &service.spec.name);
         for service in services {
-            let size = service_size(view, service, largest_node, now);
+            let size = service_size(view, service, &sizing, now);
             if let Some(suggested) = size.suggested_bytes {
                 let stack = stack_of(&service.spec.labels).unwrap_or_default().to_owned();
                 *report.compose.entry(stack).or_insert_with(|| "services:\n".to_owned()) +=
@@ -92,6 +91,14 @@ impl CapacityReport {
         } else {
             report.summary.push("The cluster is too large to try the loss of every node. To try one: swarmctl node drain --dry-run NODE".to_owned());
         }
+        let short = report.services.iter().filter(|it| it.suggested_bytes.map(|it| it.0) < it.peak_bytes);
+        let short: Vec<String> = short.map(|it| it.name.clone()).collect();
+        if !short.is_empty() {
+            report.summary.push(format!(
+                "The nodes of {} are too small to reserve the peaks.",
+                join_names(&short, short.len())
+            ));
+        }
         report.summary.push(summarize_history(&report.services));
         report
     }
@@ -100,14 +107,13 @@ impl CapacityReport {
 fn service_size(
     view: &LeaderView<'_>,
     service: &Service,
-    largest_node_bytes: u64,
+    sizing: &Sizing<'_>,
     now: Timestamp,
 ) -> ServiceSize {
     let (memory, task) = (&view.observed.memory, &service.spec.task);
     let tasks = view.store.tasks_of_service(service.id).filter(|it| it.outcome.is_none());
     let (peaks, cpu) = (memory.services.get(&service.id), view.observed.traffic.cpu(service.id, now));
     let peak_bytes = peaks.map(|it| it.sizing_bytes());
-    let round_up = |bytes: u64| bytes.div_ceil(SIZE_STEP_BYTES).max(1).saturating_mul(SIZE_STEP_BYTES);
     ServiceSize {
         name: service.spec.name.clone(),
         used_bytes: tasks.filter_map(|it| Some(memory.node(it.node?, now)?.tasks.get(&it.id)?.bytes)).max(),
@@ -117,25 +123,8 @@ fn service_size(
         limit_bytes: task.limits.memory_bytes,
         limit_cpu_nanos: task.limits.cpu_nanos,
         history: peaks.map(|it| it.history()).unwrap_or_default(),
-        suggested_bytes: peak_bytes.map(|peak| {
-            // A reservation that fits on no node would stop the service.
-            let reservation =
-                round_up(peak.saturating_add(peak / 5)).min(((largest_node_bytes >> 20) * 95 / 100) << 20);
-            (reservation, round_up(peak.saturating_mul(2)).max(4 * SIZE_STEP_BYTES))
-        }),
+        suggested_bytes: sizing.suggest(service),
     }
-}
-
-fn compose_lines(name: &str, (reservation, limit): (u64, u64)) -> String {
-    let is_plain =
-        name.starts_with(|c: char| c.is_ascii_lowercase()) && !matches!(name, "true" | "false" | "null");
-    let name = if is_plain { name.to_owned() } else { format!("{name:?}") };
-    let setting = |key: &str, bytes: u64| format!("        {key}: {{memory: {}M}}\n", bytes >> 20);
-    format!(
-        "  {name}:\n    deploy:\n      resources:\n{}{}",
-        setting("reservations", reservation),
-        setting("limits", limit)
-    )
 }
 
 fn node_capacity(

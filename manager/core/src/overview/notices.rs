@@ -115,19 +115,35 @@ pub(super) fn oom_notice(view: &LeaderView<'_>, node: &Node, now: Timestamp) -> 
         shortage.users.values().map(|(bytes, _)| *bytes).fold(shortage.outside_bytes, u64::saturating_add);
     let mut cause = format!("the kernel killed {}", join_names(&killed, killed.len()));
     if measured < capacity / 5 * 4 {
-        cause += "; the use rose faster than it was measured, probably in a killed task";
+        cause += "; the use rose faster than it was measured";
     }
     let users = describe_users(view.store, &shortage.users, shortage.outside_bytes, capacity);
     if !users.is_empty() {
         cause += &format!("; last measured use: {users}");
     }
-    Some(notice(
+    let mut notice = notice(
         format!("out of memory {} {}", node.id, shortage.at.as_micros()),
         node_subject(node),
         "ran out of memory",
         shortage.at,
         cause,
-    ))
+    );
+    // A container that restarts in place never leaves its node by itself.
+    let mut victims = shortage
+        .killed
+        .keys()
+        .filter_map(|id| view.store.task(*id))
+        .filter(|it| it.is_live())
+        .filter_map(|it| view.store.service(it.service));
+    if let Some(service) =
+        victims.find(|it| view.store.nodes().len() > 1 && !it.spec.keeps_data() && !it.spec.is_standalone())
+    {
+        let remedy = Remedy::on_any_host(format!("swarmctl service update --force {}", service.spec.name));
+        notice
+            .remedies
+            .push(remedy.with_caution("places the service again, and discards its files outside volumes"));
+    }
+    Some(notice)
 }
 
 fn task_name(store: &Store, (service, slot): (ServiceId, u32)) -> Option<String> {

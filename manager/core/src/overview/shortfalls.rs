@@ -1,6 +1,6 @@
 //! Describes the results of trial placements. Only services that the caller may see are named.
 
-use swarm_model::{Node, Timestamp};
+use swarm_model::{Node, Resources, Timestamp};
 
 use crate::observed::ObservedState;
 use crate::placement::{PlanState, Shortfall, ShortfallCause, TrialPlacement};
@@ -64,7 +64,9 @@ pub(crate) fn deployment_warnings(
     now: Timestamp,
 ) -> Vec<String> {
     if !TrialPlacement::is_affordable(store, state) || !TrialPlacement::is_reliable(store, observed) {
-        return Vec::new();
+        let mut services = store.services().filter(|it| stack_of(&it.spec.labels) == Some(stack));
+        let reserves = services.any(|it| it.spec.task.reservations != Resources::default());
+        return Vec::from_iter(reserves.then(|| "the reservations were not checked, because a node is not responding or the cluster is too large".to_owned()));
     }
     let mut trial = TrialPlacement::new(store, observed, state, now);
     let mut warnings: Vec<String> = trial.deploy(stack).iter().filter_map(|it| describe(it, store)).collect();

@@ -10,8 +10,9 @@ use crate::orchestrator::{has_no_pending_update, may_run_to_completion};
 use crate::scheduler::MovableTask;
 use crate::store::Store;
 
-/// A moved task frees capacity only for a need that arose at least this long after its move.
+/// A moved task frees capacity again only after this time, and only for a need that arose after its move.
 const MOVE_COOLDOWN: Duration = Duration::from_hours(1);
+const MOVE_RETRY_DELAY: Duration = Duration::from_mins(10);
 
 /// Whether a replacement may start elsewhere while the old task runs, and the move leaves no data behind.
 pub(crate) fn can_move(service: &Service, store: &Store) -> bool {
@@ -39,6 +40,7 @@ impl PlanState {
         &self,
         node: NodeId,
         needed_since: Timestamp,
+        now: Timestamp,
         store: &'a Store,
         observed: &ObservedState,
     ) -> Vec<MovableTask<'a>> {
@@ -46,7 +48,11 @@ impl PlanState {
             let service = store.service(task.service)?;
             let may_move = observed.memory.has_anonymous_volumes(node, task.id) == Some(false)
                 && observed.serving.is_running(task.id)
-                && self.moved_tasks.get(&task.id).is_none_or(|at| *at + MOVE_COOLDOWN <= needed_since)
+                && self
+                    .moved_tasks
+                    .get(&task.id)
+                    .is_none_or(|at| *at + MOVE_COOLDOWN <= now && *at < needed_since)
+                && self.failed_moves.get(&task.id).is_none_or(|at| *at + MOVE_RETRY_DELAY <= now)
                 && store
                     .tasks_of_slot(task.service, task.slot)
                     .all(|it| it.id == task.id || it.outcome.is_some())

@@ -47,8 +47,10 @@ pub(crate) struct PlanState {
     pub services_to_retry: BTreeSet<ServiceId>,
     /// The tasks that are moving to spread their service or to free capacity, each with the start time.
     pub rebalancing_tasks: BTreeMap<TaskId, Timestamp>,
-    /// The tasks that such a move created or failed to replace, each with the time of the move.
+    /// The tasks that such a move created, each with the time of the move.
     pub moved_tasks: BTreeMap<TaskId, Timestamp>,
+    /// The tasks that stayed because their replacement did not run, each with the time.
+    pub failed_moves: BTreeMap<TaskId, Timestamp>,
     /// The service for which tasks are moving off a node.
     pub awaiting_moves: Option<ServiceId>,
     /// The next service to check for unevenly spread replicas. `None` starts from the first service.
@@ -168,6 +170,7 @@ impl PlanState {
         self.scheduler.remove_task(task.id);
         self.rebalancing_tasks.remove(&task.id);
         self.moved_tasks.remove(&task.id);
+        self.failed_moves.remove(&task.id);
         self.stop_waiting(task);
         self.count_newest_task(task, store);
         self.record_failure(task);
@@ -203,6 +206,14 @@ impl PlanState {
     /// Whether the service's waiting tasks cannot be placed until something changes.
     pub fn is_stuck(&self, service: ServiceId) -> bool {
         self.stuck_services.contains(&service)
+    }
+
+    pub fn set_stuck(&mut self, service: ServiceId, is_stuck: bool) {
+        if is_stuck {
+            self.stuck_services.insert(service);
+        } else {
+            self.stuck_services.remove(&service);
+        }
     }
 
     pub fn status_reasons(&self, service: ServiceId) -> &[StatusReason] {

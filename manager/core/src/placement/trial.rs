@@ -16,8 +16,8 @@ use crate::store::{Store, stack_of};
 /// The largest cluster in which the loss of each node is tried. The cost is the product of the two.
 const MAX_TRIED_NODES: usize = 64;
 const MAX_TRIED_TASKS: usize = 10_000;
-/// The number of failed searches for moves after which a trial assumes that no move helps.
-const MAX_FAILED_SEARCHES: u32 = 2;
+/// After this many searches for moves, a trial assumes that no move helps.
+const MAX_SEARCHES: u32 = 8;
 
 /// Tasks of one service that would not run.
 #[derive(Debug, Clone, PartialEq)]
@@ -65,7 +65,7 @@ pub(crate) struct TrialPlacement<'a> {
     tasks_by_node: BTreeMap<NodeId, Vec<TrialTask<'a>>>,
     bonds: BTreeMap<Bond<'a>, NodeId>,
     shortfalls: BTreeMap<ServiceId, Shortfall>,
-    failed_searches: u32,
+    searches: u32,
 }
 
 impl Shortfall {
@@ -97,17 +97,8 @@ impl<'a> TrialPlacement<'a> {
     pub fn new(store: &'a Store, observed: &'a ObservedState, state: &'a PlanState, now: Timestamp) -> Self {
         let (tasks_by_node, bonds, shortfalls) = Default::default();
         let scheduler = state.scheduler.fork();
-        let mut trial = Self {
-            store,
-            observed,
-            state,
-            now,
-            scheduler,
-            tasks_by_node,
-            bonds,
-            shortfalls,
-            failed_searches: 0,
-        };
+        let mut trial =
+            Self { store, observed, state, now, scheduler, tasks_by_node, bonds, shortfalls, searches: 0 };
         for task in state
             .uncommitted_tasks
             .iter()
@@ -166,14 +157,8 @@ impl<'a> TrialPlacement<'a> {
     pub fn without_node(&self, node: NodeId) -> Vec<Shortfall> {
         let Some(tasks) = self.tasks_by_node.get(&node) else { return Vec::new() };
         let (tasks_by_node, bonds, shortfalls) = Default::default();
-        let mut trial = Self {
-            scheduler: self.scheduler.fork(),
-            tasks_by_node,
-            bonds,
-            shortfalls,
-            failed_searches: 0,
-            ..*self
-        };
+        let mut trial =
+            Self { scheduler: self.scheduler.fork(), tasks_by_node, bonds, shortfalls, searches: 0, ..*self };
         tasks.iter().for_each(|task| trial.scheduler.remove_task(task.id));
         trial.scheduler.remove_node(node);
         let mut tasks: Vec<_> = tasks.iter().filter(|task| !task.service.spec.mode.is_global()).collect();
@@ -266,7 +251,7 @@ impl<'a> TrialPlacement<'a> {
     fn place(&mut self, task: TrialTask<'a>, bound_node: Option<NodeId>) {
         let (store, ids, ports) = (self.store, [task.id], host_ports(task.service, task.revision));
         let node = bound_node.or_else(|| task.bonds(store).find_map(|bond| self.bonds.get(&bond).copied()));
-        let Some(request) = placement_request(task.service, task.revision, &ports, node, &ids) else {
+        let Some(request) = placement_request(store, task.service, task.revision, &ports, node, &ids) else {
             return;
         };
         let placement = with_group_constraints(
@@ -291,32 +276,47 @@ impl<'a> TrialPlacement<'a> {
         let expected_bytes = self.scheduler.known_node_bytes(node);
         let has_size =
             self.scheduler.known_task_bytes(task.service.id, request.reservations.memory_bytes) > 0;
-        if has_size && store.node(node).is_some_and(|it| expected_bytes > it.engine.capacity().memory_bytes) {
+        let is_relieved = || {
+            (request.required_node.is_some() || !placement.constraints.is_empty())
+                && self
+                    .scheduler
+                    .plan_relief(
+                        self.now,
+                        node,
+                        &self.state.movable_tasks(node, self.now, self.now, store, self.observed),
+                    )
+                    .is_some()
+        };
+        if has_size
+            && store.node(node).is_some_and(|it| expected_bytes > it.engine.capacity().memory_bytes)
+            && !is_relieved()
+        {
             self.add_shortfall(&task, ShortfallCause::Overload { node, expected_bytes });
         }
     }
 
     /// Makes the moves that the leader would make. Returns whether there are any.
     fn free_capacity(&mut self, request: &PlacementRequest<'_>) -> bool {
-        if self.failed_searches == MAX_FAILED_SEARCHES {
+        if self.searches == MAX_SEARCHES {
             return false;
         }
+        self.searches += 1;
         // The tasks that this trial has placed can move too, once they run.
         let movable = |node| {
             let placed = self.tasks_by_node.get(&node).into_iter().flatten();
             let new = placed.filter(|it| {
-                self.store.task(it.id).is_none_or(|it| it.node != Some(node))
-                    && can_move(it.service, self.store)
+                self.store.task(it.id).and_then(|it| it.node).is_none_or(|old| {
+                    old != node && self.observed.memory.has_anonymous_volumes(old, it.id) == Some(false)
+                }) && can_move(it.service, self.store)
             });
             let new = new.map(|it| MovableTask {
                 id: it.id,
                 revision: it.revision,
                 placement: &it.service.spec.task.placement,
             });
-            new.chain(self.state.movable_tasks(node, self.now, self.store, self.observed)).collect()
+            new.chain(self.state.movable_tasks(node, self.now, self.now, self.store, self.observed)).collect()
         };
         let Some(plan) = self.scheduler.plan_moves(self.now, request, None, movable) else {
-            self.failed_searches += 1;
             return false;
         };
         for (id, node) in plan.moves {

@@ -77,7 +77,9 @@ impl<'a> FitCriteria<'a> {
     }
 
     fn has_capacity(&self, host: &NodeEntry, on_node: TaskCounts) -> bool {
-        self.footprint.reservations.fits_in(host.resources_free_for(self.footprint.service))
+        self.footprint
+            .reservations
+            .fits_in(host.resources_free_for(self.footprint.service, self.footprint.ignores_memory_limit))
             && self.placement.max_replicas_per_node.is_none_or(|limit| on_node.tasks < limit)
             && !self.footprint.host_ports.iter().any(|port| host.uses_port(*port))
             && host.may_start(on_node.starting_tasks)
@@ -140,7 +142,7 @@ impl<'a> NodeChooser<'a> {
         self.nodes.reserve_for_task(node, self.criteria.footprint);
         let reserved_bytes = self.criteria.footprint.reservations.memory_bytes;
         let counts @ [_, on_node] = self.task_locations.update_counts(node, |it| it.add_task(reserved_bytes));
-        self.nodes.charge_memory(node, counts, self.ranking.peak_bytes);
+        self.nodes.charge_memory(node, counts, self.ranking.peak);
         for group in self.constraint_class.ancestors(leaf) {
             self.groups[group as usize].service_task_count += 1;
         }

@@ -2,23 +2,23 @@
 
 use swarm_model::{NodeId, ServiceId, TaskId};
 
-use super::memory::{MemoryCharge, task_bytes};
+use super::memory::{MemoryCharge, Peak, task_bytes};
 use super::nodes::NodeSlot;
 use super::rank::{NodeRank, Ranking};
 use super::{NodeChoice, PlacementRequest, Scheduler};
 
 impl Scheduler {
     /// Sets the recent peak of one task of the service, and charges it for all its tasks.
-    pub fn set_peak(&mut self, service: ServiceId, peak_bytes: Option<u64>) {
-        let before = match peak_bytes {
-            Some(bytes) => self.peaks.insert(service, bytes),
+    pub fn set_peak(&mut self, service: ServiceId, peak: Option<Peak>) {
+        let before = match peak {
+            Some(peak) => self.peaks.insert(service, peak),
             None => self.peaks.remove(&service),
         };
-        let locations = self.services.get(&service).filter(|_| before != peak_bytes);
+        let locations = self.services.get(&service).filter(|_| before != peak);
         for (node, counts) in locations.into_iter().flat_map(|it| it.iter_from(NodeSlot(0))) {
             self.nodes
                 .memory_mut(node)
-                .replace_charge(MemoryCharge::new(counts, before), MemoryCharge::new(counts, peak_bytes));
+                .replace_charge(MemoryCharge::new(counts, before), MemoryCharge::new(counts, peak));
         }
     }
 
@@ -76,7 +76,7 @@ impl Scheduler {
     }
 
     pub(super) fn ranking(&self, request: &PlacementRequest<'_>) -> Ranking {
-        let peak_bytes = self.peaks.get(&request.service).copied();
-        Ranking::new(request.reservations, peak_bytes, self.typical_bytes, request.starts_first)
+        let peak = self.peaks.get(&request.service).copied();
+        Ranking::new(request.reservations, peak, self.typical_bytes, request.starts_first)
     }
 }

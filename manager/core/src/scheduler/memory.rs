@@ -8,6 +8,14 @@ use super::task_locations::TaskCounts;
 /// The share of a node's memory that tasks are expected to fill at most.
 const MAX_FILL_PERCENT: u64 = 95;
 
+/// The highest recent use of one task of a service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Peak {
+    pub bytes: u64,
+    /// Whether a task has run long enough to have finished its start-up.
+    pub is_settled: bool,
+}
+
 /// The expected memory of a node, apart from the reservations of its tasks.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct MemoryLoad {
@@ -15,7 +23,8 @@ pub(super) struct MemoryLoad {
     pub outside_bytes: u64,
     pub has_current_report: bool,
     above_reserved_bytes: u64,
-    pub unmeasured_tasks: u32,
+    unmeasured_tasks: u32,
+    unsettled_services: u32,
 }
 
 /// The part of a [`MemoryLoad`] that one service causes.
@@ -23,18 +32,18 @@ pub(super) struct MemoryLoad {
 pub(super) struct MemoryCharge {
     above_reserved_bytes: u64,
     unmeasured_tasks: u32,
+    unsettled_services: u32,
 }
 
 impl MemoryCharge {
-    pub fn new(counts: TaskCounts, peak_bytes: Option<u64>) -> Self {
-        let used_bytes = peak_bytes.unwrap_or(0).saturating_mul(counts.tasks.into());
+    pub fn new(counts: TaskCounts, peak: Option<Peak>) -> Self {
+        let used_bytes = peak.map_or(0, |it| it.bytes).saturating_mul(counts.tasks.into());
         Self {
             above_reserved_bytes: used_bytes.saturating_sub(counts.reserved_bytes),
-            unmeasured_tasks: if peak_bytes.is_none() && counts.reserved_bytes == 0 {
-                counts.tasks
-            } else {
-                0
-            },
+            unsettled_services: u32::from(
+                counts.tasks > 0 && counts.reserved_bytes == 0 && peak.is_some_and(|it| !it.is_settled),
+            ),
+            unmeasured_tasks: if peak.is_none() && counts.reserved_bytes == 0 { counts.tasks } else { 0 },
         }
     }
 }
@@ -45,7 +54,18 @@ impl MemoryLoad {
             .above_reserved_bytes
             .wrapping_sub(before.above_reserved_bytes)
             .wrapping_add(after.above_reserved_bytes);
+        self.unsettled_services =
+            self.unsettled_services - before.unsettled_services + after.unsettled_services;
         self.unmeasured_tasks = self.unmeasured_tasks - before.unmeasured_tasks + after.unmeasured_tasks;
+    }
+
+    /// Divides free memory between a new task and the node's other tasks of unknown size. A service that is still starting
+    /// up counts half. Any fixed guess would be too small for some burst, which would then crowd onto the largest node.
+    pub fn share_for_unknown_task(&self, free_bytes: u64, replaced_tasks: u32) -> u64 {
+        free_bytes
+            / (2 + 2 * u64::from(self.unmeasured_tasks.saturating_sub(replaced_tasks))
+                + u64::from(self.unsettled_services))
+            * 2
     }
 
     pub fn bytes(&self, typical_bytes: u64) -> u64 {
@@ -54,14 +74,14 @@ impl MemoryLoad {
     }
 }
 
-/// Returns the expected memory above which a node is overloaded. Reservations alone never overload a node.
+/// Returns the expected memory above which a node is overloaded. Reservations that fit never overload a node.
 pub(super) fn fill_limit(capacity_bytes: u64, reserved_bytes: u64) -> u64 {
-    (capacity_bytes / 100 * MAX_FILL_PERCENT).max(reserved_bytes)
+    (capacity_bytes / 100 * MAX_FILL_PERCENT).max(reserved_bytes.min(capacity_bytes))
 }
 
-pub(super) fn task_bytes(reserved_bytes: u64, peak_bytes: Option<u64>, typical_bytes: u64) -> u64 {
-    match peak_bytes {
+pub(super) fn task_bytes(reserved_bytes: u64, peak: Option<Peak>, typical_bytes: u64) -> u64 {
+    match peak {
         None if reserved_bytes == 0 => typical_bytes,
-        peak_bytes => peak_bytes.unwrap_or(0).max(reserved_bytes),
+        peak => peak.map_or(0, |it| it.bytes).max(reserved_bytes),
     }
 }

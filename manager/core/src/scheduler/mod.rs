@@ -47,6 +47,7 @@ use constraint_classes::ClassCache;
 pub use failures::FailureSource;
 use failures::RecentFailures;
 use hash_map::LookupMap;
+pub use memory::Peak;
 pub use moves::{MovableTask, MovePlan};
 use nodes::{Footprint, NodeEntry, NodeSlot, NodeTable};
 pub use rank::{ChoiceReason, NodeChoice};
@@ -70,8 +71,7 @@ pub struct Scheduler {
     waiting_requests: WaitingRequests,
     /// The position in the node table at which the next placement starts its search.
     scan_start: u32,
-    /// The recent peak of one task of each measured service, in bytes.
-    peaks: LookupMap<ServiceId, u64>,
+    peaks: LookupMap<ServiceId, Peak>,
     typical_bytes: u64,
     held: Option<moves::HeldCapacity>,
 }
@@ -124,8 +124,13 @@ impl Scheduler {
     pub fn add_task(&mut self, task: &PlacedTask<'_>) {
         let PlacedTask { id, service, reservations, host_ports, generic_resources, .. } = *task;
         if let Some(known) = self.tasks.get(&id) {
-            let Footprint { service: of, reservations: takes, host_ports: holds, generic_resources: counted } =
-                &*known.footprint;
+            let Footprint {
+                service: of,
+                reservations: takes,
+                host_ports: holds,
+                generic_resources: counted,
+                ..
+            } = &*known.footprint;
             let same =
                 (*of, *takes, &**holds, counted) == (service, reservations, host_ports, generic_resources);
             if same && self.nodes.entry_at(known.node).id == task.node {
@@ -136,6 +141,7 @@ impl Scheduler {
         let node = self.nodes.ensure_slot(task.node);
         let footprint = Arc::new(Footprint {
             service,
+            ignores_memory_limit: false,
             reservations,
             host_ports: host_ports.into(),
             generic_resources: generic_resources.clone(),

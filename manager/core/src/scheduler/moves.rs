@@ -138,12 +138,10 @@ impl Scheduler {
         best
     }
 
-    /// Returns the memory by which the node is overloaded. Guesses count for at most one task.
+    /// Returns the memory by which the node is overloaded. Guesses do not count.
     pub fn overload_bytes(&self, node: NodeId) -> u64 {
         self.nodes.find(node).filter(|host| host.memory.has_current_report).map_or(0, |host| {
-            let guessed = if host.memory.unmeasured_tasks > 0 { self.typical_bytes } else { 0 };
             host.expected_bytes(0)
-                .saturating_add(guessed)
                 .saturating_sub(fill_limit(host.capacity.memory_bytes, host.reserved.memory_bytes))
         })
     }
@@ -285,7 +283,7 @@ impl Scheduler {
     /// Moves a task at once, for a trial placement.
     pub fn move_task(&mut self, id: TaskId, node: NodeId) {
         let Some(footprint) = self.tasks.get(&id).map(|it| it.footprint.clone()) else { return };
-        let Footprint { service, reservations, ref host_ports, ref generic_resources } = *footprint;
+        let Footprint { service, reservations, ref host_ports, ref generic_resources, .. } = *footprint;
         self.add_task(&PlacedTask { id, service, node, reservations, host_ports, generic_resources });
         self.task_started(id);
     }

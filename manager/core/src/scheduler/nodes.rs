@@ -10,7 +10,7 @@ use swarm_model::{
 
 use super::NodeStatus;
 use super::hash_map::LookupMap;
-use super::memory::{MemoryCharge, MemoryLoad};
+use super::memory::{MemoryCharge, MemoryLoad, Peak};
 use super::task_locations::TaskCounts;
 
 pub(super) use super::task_locations::NodeSlot;
@@ -70,6 +70,7 @@ pub(super) enum Schedulability {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Footprint {
     pub(super) service: ServiceId,
+    pub(super) ignores_memory_limit: bool,
     pub(super) reservations: Resources,
     pub(super) host_ports: Box<[HostPort]>,
     pub(super) generic_resources: BTreeMap<String, GenericDemand>,
@@ -193,10 +194,9 @@ impl NodeTable {
         &mut self,
         slot: NodeSlot,
         [before, after]: [TaskCounts; 2],
-        peak_bytes: Option<u64>,
+        peak: Option<Peak>,
     ) {
-        self.memory_mut(slot)
-            .replace_charge(MemoryCharge::new(before, peak_bytes), MemoryCharge::new(after, peak_bytes));
+        self.memory_mut(slot).replace_charge(MemoryCharge::new(before, peak), MemoryCharge::new(after, peak));
     }
 
     pub(super) fn set_held(&mut self, id: NodeId, held: Option<(ServiceId, Resources)>) {
@@ -260,10 +260,15 @@ impl NodeEntry {
         self.capacity.saturating_sub(self.reserved)
     }
 
-    pub(super) fn resources_free_for(&self, service: ServiceId) -> Resources {
+    pub(super) fn free_machine_resources(&self) -> Resources {
+        self.node.as_ref().map(|node| node.engine.resources).unwrap_or_default().saturating_sub(self.reserved)
+    }
+
+    pub(super) fn resources_free_for(&self, service: ServiceId, ignores_memory_limit: bool) -> Resources {
+        let free = if ignores_memory_limit { self.free_machine_resources() } else { self.free_resources() };
         match self.held.as_deref() {
-            Some((holder, held)) if *holder != service => self.free_resources().saturating_sub(*held),
-            Some(_) | None => self.free_resources(),
+            Some((holder, held)) if *holder != service => free.saturating_sub(*held),
+            Some(_) | None => free,
         }
     }
 

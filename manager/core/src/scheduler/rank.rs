@@ -2,7 +2,7 @@
 
 use swarm_model::{NodeId, Resources};
 
-use super::memory::{fill_limit, task_bytes};
+use super::memory::{Peak, fill_limit, task_bytes};
 use super::nodes::{NodeEntry, NodeSlot};
 use super::task_locations::TaskCounts;
 
@@ -55,7 +55,7 @@ pub struct NodeChoice {
 /// The properties of one request that its ranks depend on.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Ranking {
-    pub peak_bytes: Option<u64>,
+    pub peak: Option<Peak>,
     reservations: Resources,
     task_bytes: u64,
     /// 0 if no node has a current use report.
@@ -65,15 +65,10 @@ pub(super) struct Ranking {
 }
 
 impl Ranking {
-    pub fn new(
-        reservations: Resources,
-        peak_bytes: Option<u64>,
-        typical_bytes: u64,
-        starts_first: bool,
-    ) -> Self {
-        let task_bytes = task_bytes(reservations.memory_bytes, peak_bytes, typical_bytes);
+    pub fn new(reservations: Resources, peak: Option<Peak>, typical_bytes: u64, starts_first: bool) -> Self {
+        let task_bytes = task_bytes(reservations.memory_bytes, peak, typical_bytes);
         let step_bits = (typical_bytes / STEPS_PER_TASK).max(1).ilog2();
-        Self { peak_bytes, reservations, task_bytes, typical_bytes, step_bits, starts_first }
+        Self { peak, reservations, task_bytes, typical_bytes, step_bits, starts_first }
     }
 
     #[inline]
@@ -108,7 +103,13 @@ impl Ranking {
         }
         // Ranking reserved tasks by free memory would scatter it, so that a large reservation fits nowhere.
         if self.task_bytes > memory_bytes || memory_bytes == 0 {
-            rank.scarcity = self.scarcity(host, lasting, limit.saturating_sub(lasting));
+            let free_bytes = match self.peak {
+                Some(_) => limit.saturating_sub(lasting),
+                None => {
+                    host.memory.share_for_unknown_task(limit.saturating_sub(host.expected_bytes(0)), replaced)
+                }
+            };
+            rank.scarcity = self.scarcity(host, lasting, free_bytes);
         }
         rank
     }

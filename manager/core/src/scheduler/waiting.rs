@@ -49,7 +49,7 @@ impl WaitingRequests {
             return BTreeSet::new();
         }
         let max_free = freed.iter().fold(Resources::default(), |max_free, node| {
-            let free = nodes.entry_at(*node).free_resources();
+            let free = nodes.entry_at(*node).free_machine_resources();
             Resources {
                 cpu_nanos: max_free.cpu_nanos.max(free.cpu_nanos),
                 memory_bytes: max_free.memory_bytes.max(free.memory_bytes),

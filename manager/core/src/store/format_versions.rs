@@ -441,6 +441,7 @@ structs! {
         #[since(14, "cluster update --alert-format")] alert_format,
         #[since(13, "cluster update --alert-webhook")] announced_problems,
         #[since(14, "the bind mounts of removed services")] removed_binds,
+        #[since(15, "")] memory_placement_since,
         #[since(13, "cluster update --alert-webhook")] alert_failure,
         #[since(13, "--route")] issuers,
         #[since(14, "cluster backup --every")] backups,

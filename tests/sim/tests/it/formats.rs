@@ -394,3 +394,27 @@ fn a_setting_is_a_change_for_a_service_of_this_release() {
     crate::stacks::deploy_and_wait(&mut world, &specs::stack("shop", &[&db, &web]));
     assert_eq!(world.command(deploy_request(&complete)).unwrap().changes.len(), 1);
 }
+
+#[test]
+fn an_upgrade_moves_nothing_and_keeps_old_reservations_valid() {
+    use crate::memory::{reserving, run_reporting};
+    for limit in [None, Some(1 << 30)] {
+        let mut world = old_cluster(80);
+        for name in ["a", "b"] {
+            world.run_service(&reserving(name, 45), 1);
+        }
+        world.create(&reserving("waiting", 80));
+        let before = ["a", "b"].map(|it| world.running_ids(it));
+        for host in 0..2 {
+            world.agents[host].engine.memory_limit_bytes = limit;
+            upgrade(&mut world, host);
+        }
+        run_reporting(&mut world, 9);
+        assert_eq!(
+            (state_format(&mut world), ["a", "b"].map(|it| world.running_ids(it))),
+            (STATE_FORMAT, before)
+        );
+        world.update(specs::with_image(&reserving("a", 45), "2"));
+        world.wait_update("a", swarm_model::UpdateState::Completed);
+    }
+}

@@ -18,14 +18,14 @@ fn use_by_name(name: &str) -> TaskMemory {
 }
 
 /// Lets all nodes report every three seconds.
-fn run_reporting(world: &mut TestWorld, seconds: u64) {
+pub fn run_reporting(world: &mut TestWorld, seconds: u64) {
     for _ in 0..seconds.div_ceil(3) {
         (0..world.agents.len()).for_each(|host| world.report_memory(host, 0, use_by_name));
         world.run_for(Duration::from_secs(3));
     }
 }
 
-fn reserving(name: &str, percent: u64) -> ServiceSpec {
+pub fn reserving(name: &str, percent: u64) -> ServiceSpec {
     let mut spec = specs::service(name, 1);
     spec.task.reservations.memory_bytes = percent * PERCENT;
     spec
@@ -64,16 +64,32 @@ fn a_new_task_avoids_the_full_node_and_explains_why() {
 }
 
 #[test]
-fn each_placement_is_charged_before_the_next_report() {
-    let mut world = TestWorld::with_agents(2, 1, 2);
-    world.run_service(&pinned(specs::service("old-10", 3), 0), 3);
-    run_reporting(&mut world, 3);
-    let mut counts = [0, 0];
-    for name in (0..9).map(|it| format!("new{it}")) {
-        world.run_service(&specs::service(&name, 1), 1);
-        counts[hosts(&mut world, &name)[0]] += 1;
+fn services_of_unknown_size_share_the_nodes_in_proportion_to_free_memory() {
+    // The services are either not measured yet, or measured before they have taken their memory.
+    for (gib, is_measured) in
+        [[1, 1, 2], [2, 2, 3], [1, 2, 4], [4, 4, 4]].into_iter().flat_map(|it| [(it, false), (it, true)])
+    {
+        let mut world = TestWorld::with_agents(2, 1, 3);
+        for (host, gib) in gib.into_iter().enumerate() {
+            world.agents[host].engine.memory_limit_bytes = Some(gib << 30);
+            world.restart_agent(host);
+        }
+        run_reporting(&mut world, 3);
+        let mut counts = [0_u64; 3];
+        for name in (0..12).map(|it| format!("new{it}")) {
+            world.run_service(&specs::service(&name, 1), 1);
+            let host = hosts(&mut world, &name)[0];
+            counts[host] += 1;
+            if is_measured {
+                world.report_memory(host, 0, use_by_name);
+            }
+        }
+        let total: u64 = gib.iter().sum();
+        assert!(
+            (0..3).all(|host| counts[host] <= (12 * gib[host]).div_ceil(total) + 1),
+            "{gib:?} {is_measured}: {counts:?}"
+        );
     }
-    assert_eq!(counts, [3, 6]);
 }
 
 #[test]

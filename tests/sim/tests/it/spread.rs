@@ -7,6 +7,7 @@ use std::time::Duration;
 use swarm_model::{NodeId, OnNodeLoss, ServiceSpec, ShutdownNotice, UpdateOrder, UpdateState};
 use swarm_sim::script::{TestWorld, specs};
 
+use crate::memory::run_reporting;
 use crate::shutdown_notices::may_shut_down;
 
 fn roll_out(world: &mut TestWorld, spec: Arc<ServiceSpec>) {
@@ -90,7 +91,7 @@ fn crowded_tasks_are_rebalanced_when_nodes_return() {
         world.run_until("all run on one", |world| tasks_per_node(world) == [replicas as usize]);
         for host in 1..4 {
             world.power_on(host);
-            world.run_for(Duration::from_secs(3));
+            run_reporting(&mut world, 3);
         }
         let mut fewest = usize::MAX;
         world.run_until("they are spread", |world| {
@@ -136,6 +137,7 @@ fn node_bound_services_do_not_block_the_rebalancing_of_others() {
         world.create(&spec);
     }
     world.run_service(&specs::service("web", 8), 8);
+    run_reporting(&mut world, 3);
     world.power_on(1);
     world.run_for(Duration::from_secs(120));
     assert_eq!(tasks_per_node(&mut world), [4, 4]);
@@ -149,6 +151,7 @@ fn stop_first_tasks_are_not_rebalanced() {
     world.power_off(1);
     world.run_for(Duration::from_secs(10));
     world.run_service(&spec, 4);
+    run_reporting(&mut world, 3);
     world.power_on(1);
     world.run_for(Duration::from_secs(120));
     assert_eq!(tasks_per_node(&mut world), [4]);
@@ -162,6 +165,7 @@ fn nothing_is_rebalanced_while_an_agent_is_unresponsive() {
     world.run_service(&specs::service("web", 6), 6);
     let tasks =
         |world: &mut TestWorld| world.tasks("web").iter().map(|view| view.task.id).collect::<Vec<_>>();
+    run_reporting(&mut world, 3);
     let before = tasks(&mut world);
     world.notify_shutdown(1, Some(ShutdownNotice::Restart));
     world.run_until("it is noted", |world| may_shut_down(world, 1));
@@ -172,4 +176,15 @@ fn nothing_is_rebalanced_while_an_agent_is_unresponsive() {
     world.agents[1].shutdown_notice = None;
     world.restart_agent(1);
     world.run_until("they are spread", |world| tasks_per_node(world) == [2, 2, 2]);
+}
+
+#[test]
+fn tasks_that_may_have_anonymous_volumes_are_not_rebalanced() {
+    let mut world = TestWorld::with_agents(1, 1, 1);
+    world.run_service(&specs::service("image-volume", 2), 2);
+    run_reporting(&mut world, 3);
+    world.run_service(&specs::service("unreported", 2), 2);
+    world.join(1);
+    world.run_for(Duration::from_secs(60));
+    assert_eq!(["image-volume", "unreported"].map(|it| world.hosts(it).len()), [1, 1]);
 }

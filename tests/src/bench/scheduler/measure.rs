@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use rustix::time::{ClockId, clock_gettime};
-use swarm_manager_core::scheduler::{NodeStatus, PlacementRequest, Scheduler};
+use swarm_manager_core::scheduler::{NodeStatus, Peak, PlacementRequest, Scheduler};
 use swarm_model::{NodeId, NodeState, Placement, TaskId, Timestamp};
 
 use super::check::{PlacementStep, check};
@@ -54,7 +54,9 @@ pub fn measure(nodes: u32, tasks: u32, replicas: u32, replacements: u32) -> anyh
     let add_nodes_time = cpu_time() - start;
     // Use reports make the ranks include memory, as in a real cluster.
     model_nodes.iter().for_each(|node| run.scheduler.set_outside_use(node.id, Some(0)));
-    (0..services).for_each(|service| run.scheduler.set_peak(service_id(service), Some(1 << 20)));
+    (0..services).for_each(|service| {
+        run.scheduler.set_peak(service_id(service), Some(Peak { bytes: 1 << 20, is_settled: true }))
+    });
     run.scheduler.set_typical_task(1 << 20);
 
     let mut placing = Duration::ZERO;
@@ -85,6 +87,7 @@ impl SchedulerRun {
             required_node: None,
             is_global: false,
             starts_first: true,
+            ignores_memory_limit: false,
             tasks: ids,
             generic_resources: &BTreeMap::new(),
         };

@@ -12,6 +12,7 @@ use crate::observed::fleet::Fleet;
 use crate::observed::memory::ObservedMemory;
 use crate::observed::{ObservedState, ObservedTask};
 use crate::orchestrator::NodeCondition;
+use crate::scheduler::Peak;
 use crate::store::Store;
 
 impl Planner {
@@ -77,7 +78,13 @@ impl Planner {
         let scheduler = &mut self.state.scheduler;
         scheduler.set_outside_use(node, memory.node(node, now).map(|it| it.outside_bytes));
         for service in services {
-            scheduler.set_peak(service, memory.services.get(&service).map(|it| it.recent_bytes()));
+            scheduler.set_peak(
+                service,
+                memory
+                    .services
+                    .get(&service)
+                    .map(|it| Peak { bytes: it.recent_bytes(), is_settled: it.is_settled() }),
+            );
         }
         if !scheduler.has_estimates() {
             self.refresh_estimates(memory, now);

@@ -3,6 +3,7 @@
 //! One plan runs at a time. It exists only in the leader's memory: the next leader cancels its moves and plans again.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_model::{NodeId, Service, ServiceId, Task, TaskId, Timestamp};
@@ -11,7 +12,7 @@ use super::Planner;
 use super::place::placement_key;
 use super::rebalance::REBALANCE_MOVE_TIMEOUT;
 use crate::observed::ObservedState;
-use crate::orchestrator::StatusReason;
+use crate::orchestrator::{StatusReason, is_equivalent};
 use crate::placement::{host_ports, placement_request, with_group_constraints};
 use crate::scheduler::{MovePlan, PlacementRequest, matches_placement};
 use crate::store::Store;
@@ -43,7 +44,7 @@ struct Need<'a> {
     service: &'a Service,
     revision: u64,
     since: Timestamp,
-    /// The running task that must stop before its replacement starts.
+    /// The outdated task, which an update may stop before its replacement starts.
     replaced: Option<TaskId>,
 }
 
@@ -84,9 +85,16 @@ fn blocked_slot(reason: &StatusReason) -> Option<u32> {
 }
 
 impl Planner {
-    /// Ends the plan once it has served its purpose or has timed out. Unfinished moves are cancelled.
+    /// Ends the plan once it has served its purpose, has failed or has timed out. Unfinished moves are cancelled.
     pub(super) fn end_capacity_moves(&mut self, store: &Store, now: Timestamp) {
         let Some(ActivePlan { plan, since, waiting }) = &self.capacity_moves.active else { return };
+        let has_failed = |old: &&Arc<Task>| {
+            old.is_live()
+                && store.tasks_of_slot(old.service, old.slot).any(|it| {
+                    it.created_at >= *since && it.created_at > old.created_at && it.outcome.is_some()
+                })
+        };
+        let failed = plan.moves.iter().filter_map(|(task, _)| store.task(*task)).find(has_failed);
         let is_moving = plan.moves.iter().any(|(task, _)| self.state.rebalancing_tasks.contains_key(task));
         let is_needed = waiting.map_or(is_moving, |(service, slot, revision)| {
             // After the moves, an update may still have to pull its image and stop its old task.
@@ -96,9 +104,12 @@ impl Planner {
             (is_moving || has_old_task)
                 && self.need_of(service, slot, store).is_some_and(|it| it.revision == revision)
         });
-        if is_needed && now.since(*since) < REBALANCE_MOVE_TIMEOUT || self.state.uncommitted_tasks.is_some() {
+        if is_needed && failed.is_none() && now.since(*since) < REBALANCE_MOVE_TIMEOUT
+            || self.state.uncommitted_tasks.is_some()
+        {
             return;
         }
+        self.state.failed_moves.extend(failed.map(|task| (task.id, now)));
         self.state.scheduler.release_capacity();
         self.state.awaiting_moves = None;
         for (task, _) in self.capacity_moves.active.take().into_iter().flat_map(|it| it.plan.moves) {
@@ -109,7 +120,9 @@ impl Planner {
     }
 
     pub(super) fn free_capacity(&mut self, observed: &ObservedState, store: &Store, now: Timestamp) {
-        if self.capacity_moves.is_active() {
+        if self.capacity_moves.is_active()
+            || store.state_format() < swarm_model::Cluster::MEMORY_PLACEMENT_FORMAT
+        {
             return;
         }
         let planned = self
@@ -155,15 +168,18 @@ impl Planner {
     fn need_of<'a>(&self, id: ServiceId, slot: u32, store: &'a Store) -> Option<Need<'a>> {
         let service = store.service(id)?;
         let live = || store.tasks_of_slot(id, slot).filter(|task| task.is_live());
+        let replaced = live()
+            .find(|task| task.node.is_some() && !is_equivalent(service, task.revision))
+            .map(|task| task.id);
         if let Some(task) = live().find(|task| task.node.is_none()) {
-            return Some(Need { service, revision: task.revision, since: task.created_at, replaced: None });
+            return Some(Need { service, revision: task.revision, since: task.created_at, replaced });
         }
         self.state.status_reasons(id).iter().find(|reason| blocked_slot(reason) == Some(slot))?;
         Some(Need {
             service,
             revision: service.revision,
             since: service.update.as_ref()?.started_at,
-            replaced: live().next().map(|task| task.id),
+            replaced,
         })
     }
 
@@ -176,12 +192,13 @@ impl Planner {
         now: Timestamp,
     ) -> Option<ActivePlan> {
         let Need { service, revision, since, replaced } = self.need_of(id, slot, store)?;
-        // An upgrade moves nothing, also not for a task that was already waiting. Only older releases store no kind.
-        if service.kind.is_none() && since < observed.elected_at {
+        // An upgrade moves nothing, also not for a task that was already waiting.
+        if store.cluster()?.predates_memory_placement(since) {
             return None;
         }
         let ports = host_ports(service, revision);
         let request = placement_request(
+            store,
             service,
             revision,
             &ports,
@@ -199,9 +216,20 @@ impl Planner {
         {
             return None;
         }
-        let plan = scheduler.plan_moves(now, &request, replaced, |node| {
-            self.state.movable_tasks(node, since, store, observed)
-        })?;
+        let search = |replaced| {
+            Some((
+                scheduler.plan_moves(now, &request, replaced, |node| {
+                    self.state.movable_tasks(node, since, now, store, observed)
+                })?,
+                replaced,
+            ))
+        };
+        // A start-first update falls back to stop-first only if no moves let both tasks run.
+        let (plan, replaced) = request
+            .starts_first
+            .then(|| search(None))
+            .flatten()
+            .or_else(|| (replaced.is_some() || !request.starts_first).then(|| search(replaced))?)?;
         let replaced = replaced.filter(|task| store.task(*task).is_some_and(|it| it.node == Some(plan.node)));
         let leaving = plan.moves.iter().map(|(task, _)| *task).chain(replaced);
         self.state.scheduler.hold_capacity(plan.node, &request, leaving.collect());
@@ -217,7 +245,7 @@ impl Planner {
                 && is_settled(**node, store)
         });
         let plan = overloaded.take(SEARCHES_PER_PASS).find_map(|(node, (_, since))| {
-            state.scheduler.plan_relief(now, *node, &state.movable_tasks(*node, *since, store, observed))
+            state.scheduler.plan_relief(now, *node, &state.movable_tasks(*node, *since, now, store, observed))
         })?;
         pinned.remove(&plan.node);
         Some(ActivePlan { plan, since: now, waiting: None })

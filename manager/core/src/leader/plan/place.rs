@@ -122,13 +122,12 @@ impl Planner {
                 }
             }
             let ports = host_ports(service, revision);
-            let Some(request) = placement_request(service, revision, &ports, only, &tasks) else { continue };
+            let Some(request) = placement_request(draft.store, service, revision, &ports, only, &tasks)
+            else {
+                continue;
+            };
             let plan = self.choose_nodes(spec, home, new_group, request, draft);
-            if plan.rejection.as_ref().is_some_and(|rejection| !rejection.is_transient()) {
-                self.state.stuck_services.insert(service.id);
-            } else {
-                self.state.stuck_services.remove(&service.id);
-            }
+            self.state.set_stuck(service.id, plan.rejection.as_ref().is_some_and(|it| !it.is_transient()));
             let full = match self.allocate_addresses(service, spec, plan.placed, draft, &mut locations) {
                 Some(AddressShortage::Node(reason)) => {
                     draft.waiting_services.push(service.id);

@@ -29,12 +29,14 @@ pub(super) const REBALANCE_MOVE_TIMEOUT: Duration = Duration::from_secs(10 * 60)
 impl Planner {
     pub fn rebalance(&mut self, observed: &ObservedState, store: &Store, now: Timestamp) {
         self.refresh_estimates(&observed.memory, now);
+        // Cancelled moves must be undone before new ones are planned.
+        let was_moving = !self.state.rebalancing_tasks.is_empty();
         self.expire_rebalance_moves(store, now);
         self.end_capacity_moves(store, now);
         if self.state.uncommitted_tasks.is_some() || observed.fleet.has_unresponsive_agent() {
             return;
         }
-        if self.state.rebalancing_tasks.is_empty() {
+        if self.state.rebalancing_tasks.is_empty() && !was_moving {
             self.free_capacity(observed, store, now);
         }
         if now.since(observed.elected_at) < FIRST_REBALANCE_DELAY || self.capacity_moves.is_active() {
@@ -64,7 +66,7 @@ impl Planner {
             .filter(|(_, since)| now.since(**since) >= REBALANCE_MOVE_TIMEOUT);
         for task in late.map(|(task, _)| *task).collect::<Vec<_>>() {
             self.state.rebalancing_tasks.remove(&task);
-            self.state.moved_tasks.insert(task, now);
+            self.state.failed_moves.insert(task, now);
             store.task(task).into_iter().for_each(|task| self.mark_dirty(task));
         }
     }
@@ -93,13 +95,13 @@ impl Planner {
             return None;
         }
         let ports = host_ports(service, service.revision);
-        let request = placement_request(service, service.revision, &ports, None, &[])?;
+        let request = placement_request(store, service, service.revision, &ports, None, &[])?;
         let node = self.state.scheduler.crowded_node(now, &request)?;
         let runs = |task: &&Task| {
             task.service == id
                 && observed.tasks.state(task.id) == Some(TaskState::Running)
                 && task.is_live()
-                && observed.memory.has_anonymous_volumes(node, task.id) != Some(true)
+                && observed.memory.has_anonymous_volumes(node, task.id) == Some(false)
         };
         // Moving the newest task causes the least disruption, unless it has moved before.
         let tasks = store.tasks_on_node(node).map(|task| &**task).filter(runs);

@@ -99,7 +99,7 @@ fn a_node_is_nearly_full_only_after_a_minute_and_while_it_reports() {
 
 #[test]
 fn an_oom_notice_names_the_victim_and_the_user_unless_a_limit_was_hit() {
-    for (limit, is_shortage) in [(None, true), (Some(50), true), (Some(11), false)] {
+    for (limit, is_shortage) in [(None, true), (Some(50), true), (Some(800), true), (Some(11), false)] {
         let mut world = TestWorld::with_agents(4, 1, 1);
         let mut victim = specs::service("victim-10", 1);
         victim.task.limits.memory_bytes = limit.map(|it| it * PERCENT);
@@ -108,10 +108,15 @@ fn an_oom_notice_names_the_victim_and_the_user_unless_a_limit_was_hit() {
         }
         world.report_memory(0, 0, use_by_name);
         let task = world.running_ids("victim-10")[0];
+        if limit.is_none() {
+            // The next report may overtake the status of the killed task.
+            world.report_memory(0, 0, |name| use_by_name(if name == "victim-10" { "" } else { name }));
+        }
         world.agents[0].run_out_of_memory(task);
         world.run_for(Duration::from_secs(20));
         let notices = overview(&mut world).notices.clone();
         assert_eq!(notices.len(), usize::from(is_shortage));
+        assert!(notices.iter().all(|it| it.cause.contains("MiB by victim-10.1")), "{notices:?}");
         assert!(
             notices.iter().all(|it| it
                 .cause
@@ -146,4 +151,16 @@ fn suggested_sizes_cover_the_peak_and_state_their_history() {
         ]
     );
     assert!(report.summary.concat().contains("minutes of history"), "{report:?}");
+}
+
+#[test]
+fn suggested_reservations_fit_together() {
+    let mut world = TestWorld::with_agents(6, 1, 1);
+    for name in ["a-44", "b-42"] {
+        world.run_service(&specs::service(name, 1), 1);
+    }
+    run_reporting(&mut world, 3);
+    let sizes = world.query(GetCapacity::Cluster).unwrap().services;
+    let sum: u64 = sizes.iter().map(|it| it.suggested_bytes.unwrap().0).sum();
+    assert!((86 * PERCENT..95 * PERCENT).contains(&sum), "{sizes:?}");
 }

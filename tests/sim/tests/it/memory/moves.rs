@@ -99,6 +99,29 @@ fn a_pinned_task_without_a_reservation_starts_at_once_and_others_leave() {
     assert_eq!(hosts(&mut world, "web-70"), [1]);
 }
 
+#[test]
+fn a_start_first_update_gets_the_capacity_of_its_old_task_too() {
+    let (mut world, _) = scattered(1, |_| ());
+    world.run_service(&pinned(reserving("web", 50), 0), 1);
+    world.update(Arc::new(pinned(reserving("web", 80), 0)));
+    run_reporting(&mut world, 30);
+    assert_eq!(world.update_state("web"), Some(UpdateState::Completed));
+}
+
+#[test]
+fn a_failed_move_is_undone_and_tried_again_later() {
+    let (mut world, _) = scattered(1, |_| ());
+    let before = world.running_ids("a");
+    world.agents.iter_mut().for_each(|agent| agent.prepare_error = Some("the registry is down"));
+    world.create(&pinned(reserving("large", 80), 0));
+    run_reporting(&mut world, 12);
+    world.agents.iter_mut().for_each(|agent| agent.prepare_error = None);
+    run_reporting(&mut world, 30);
+    assert_eq!(world.running_ids("a"), before);
+    run_reporting(&mut world, 600);
+    assert_eq!(hosts(&mut world, "large"), [0]);
+}
+
 /// Draws a service, and returns whether its tasks may move.
 fn random_service(world: &mut TestWorld, number: usize) -> (ServiceSpec, bool) {
     let reserved = if number < 6 || number % 3 == 2 { 7 * world.random(0..5) } else { world.random(55..92) };
