@@ -24,7 +24,7 @@ pub struct Options {
     /// Cluster sizes
     #[arg(long, value_delimiter = ',', default_value = "3,5,10,50", value_parser = clap::value_parser!(u32).range(1..=200))]
     nodes: Vec<u32>,
-    /// Runs of each case [default: 1000 divided by the cluster size]
+    /// Runs of each case [default: 400 up to 5 nodes, 100 for 10, and at least 20]
     #[arg(long, value_parser = clap::value_parser!(u32).range(2..=100_000))]
     runs: Option<u32>,
 }
@@ -49,7 +49,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
                 };
                 let sizes: Vec<Resources> =
                     halves.into_iter().cycle().take(nodes as usize).map(size).collect();
-                let runs = (0..options.runs.unwrap_or(1_000 / nodes)).map(|seed| {
+                let runs = (0..options.runs.unwrap_or((10_000 / nodes.pow(2)).clamp(20, 400))).map(|seed| {
                     let replay = |placer: &mut dyn Placer| case.replay(&traces, &sizes, seed.into(), placer);
                     let baseline = |rule| replay(&mut Baseline::new(rule, &sizes));
                     Ok([

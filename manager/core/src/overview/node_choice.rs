@@ -16,7 +16,10 @@ pub(super) fn placement_fact(view: &LeaderView<'_>, task: &Task) -> Option<Fact>
         Some(ChoiceReason::SpreadPreference) => "its spread group had the fewest tasks of the service",
         Some(ChoiceReason::LeastOverload) => "the other nodes were more likely to run out of memory",
         Some(ChoiceReason::FewestReplicas) => "it had the fewest tasks of the service",
-        Some(ChoiceReason::NotTight) => "the next best node would have been more than 80% full",
+        Some(ChoiceReason::NotTight) => "the next best node would have been more than 70% full",
+        Some(ChoiceReason::BestFit) => {
+            "the nodes were nearly full, and the reservation fitted most closely there"
+        }
         Some(ChoiceReason::MostFreeMemory) => "it had more free memory than the next best node",
         Some(ChoiceReason::FewestTasks) => "it had fewer tasks than the next best node",
         Some(ChoiceReason::Tie) => "no node was better by memory, replicas or tasks",

@@ -36,6 +36,8 @@ pub(super) struct NodeChooser<'a> {
     task_locations: &'a mut TaskLocations,
     criteria: FitCriteria<'a>,
     ranking: Ranking,
+    /// A plan for one task needs only the best node. A small cluster also gets the exact runner-up, for the reason.
+    skips_worse_nodes: bool,
     /// The candidate nodes of each group of nodes with equal spread labels, indexed like `class.groups`.
     groups: Vec<GroupCandidates>,
     /// The next node to scan, and the number of nodes that remain to be scanned.
@@ -55,6 +57,22 @@ struct GroupCandidates {
     unused_nodes: usize,
 }
 
+impl GroupCandidates {
+    #[inline]
+    fn add(&mut self, rank: NodeRank) {
+        self.unused_nodes += usize::from(rank.replicas() == 0);
+        self.nodes.push(Reverse(rank));
+    }
+
+    /// Whether the best candidate ranks before any node with these tasks.
+    fn has_better_node(&self, on_node: TaskCounts) -> bool {
+        self.nodes.len() > 1
+            && self.nodes.peek().is_some_and(|Reverse(best)| {
+                !best.is_overloaded() && best.replicas() < on_node.unreplaced_tasks
+            })
+    }
+}
+
 impl<'a> FitCriteria<'a> {
     pub(super) fn new(placement: &'a Placement, footprint: &'a Footprint) -> Self {
         Self { footprint, placement, failing_nodes: Vec::new(), now: Timestamp::ZERO }
@@ -67,6 +85,7 @@ impl<'a> FitCriteria<'a> {
     }
 
     /// Whether one more task fits on a node that meets the constraints.
+    #[inline]
     pub(super) fn fits(&self, host: &NodeEntry, on_node: TaskCounts) -> bool {
         host.schedulability == Schedulability::Schedulable && self.has_capacity(host, on_node)
     }
@@ -76,6 +95,7 @@ impl<'a> FitCriteria<'a> {
         host.accepts_tasks_with_data() && self.has_capacity(host, on_node)
     }
 
+    #[inline]
     fn has_capacity(&self, host: &NodeEntry, on_node: TaskCounts) -> bool {
         self.footprint
             .reservations
@@ -98,6 +118,7 @@ impl<'a> NodeChooser<'a> {
         task_locations: &'a mut TaskLocations,
         criteria: FitCriteria<'a>,
         ranking: Ranking,
+        task_count: usize,
         start: u32,
     ) -> Self {
         let mut groups: Vec<GroupCandidates> = Vec::new();
@@ -120,6 +141,7 @@ impl<'a> NodeChooser<'a> {
             task_locations,
             criteria,
             ranking,
+            skips_worse_nodes: task_count <= 1 && unscanned_count > SCAN_CHUNK_SIZE,
             groups,
             scan_position,
             unscanned_count,
@@ -129,11 +151,11 @@ impl<'a> NodeChooser<'a> {
 
     /// Places one task. Returns `None` if no node fits.
     pub(super) fn place_task(&mut self) -> Option<(NodeSlot, NodeId, NodeChoice)> {
-        let best @ NodeRank { node, id, replicas, .. } = self.best_node()?;
+        let best @ NodeRank { node, id, .. } = self.best_node()?;
         let leaf = self.constraint_class.leaf_group(node).expect("only nodes of the class are chosen");
         let list = &mut self.groups[leaf as usize];
         list.nodes.pop();
-        list.unused_nodes -= usize::from(replicas == 0);
+        list.unused_nodes -= usize::from(best.replicas() == 0);
         let reason = match list.nodes.peek() {
             Some(Reverse(next)) => best.advantage_over(next),
             None if leaf == ROOT_GROUP => ChoiceReason::OnlyCandidate,
@@ -148,7 +170,7 @@ impl<'a> NodeChooser<'a> {
         }
 
         if self.criteria.fits(self.nodes.entry_at(node), on_node) {
-            self.add_candidate(leaf, self.ranking.rank(self.nodes.entry_at(node), node, on_node));
+            self.groups[leaf as usize].add(self.ranking.rank(self.nodes.entry_at(node), node, on_node));
         }
         Some((node, id, self.ranking.choice(reason, self.nodes.entry_at(node))))
     }
@@ -158,7 +180,7 @@ impl<'a> NodeChooser<'a> {
             return Some(healthy);
         }
         for (leaf, rank) in std::mem::take(&mut self.last_choice_nodes) {
-            self.add_candidate(leaf, rank);
+            self.groups[leaf as usize].add(rank);
         }
         self.best_in_group(ROOT_GROUP)
     }
@@ -177,7 +199,7 @@ impl<'a> NodeChooser<'a> {
     /// Returns the fullest node from which a task should move to a node or group with at least two fewer tasks of the
     /// service. Returns `None` if the tasks are spread as evenly as the free capacity allows.
     pub(super) fn crowded_node(&mut self) -> Option<NodeSlot> {
-        let to = self.best_healthy_node().filter(|rank| rank.excess == 0)?;
+        let to = self.best_healthy_node().filter(|rank| !rank.is_overloaded())?;
         let used = self.task_locations.iter_from(NodeSlot(0)).filter(|(node, on_node)| {
             on_node.unreplaced_tasks > 0
                 && self.nodes.entry_at(*node).schedulability != Schedulability::Leaving
@@ -199,7 +221,7 @@ impl<'a> NodeChooser<'a> {
         let diverging = ancestors.filter(|(a, b)| a != b).last();
         match diverging {
             Some((from_group, to_group)) => fill(from_group) >= fill(to_group) + 2,
-            None => on_node.unreplaced_tasks >= to.replicas + 2,
+            None => on_node.unreplaced_tasks >= to.replicas() + 2,
         }
     }
 
@@ -232,34 +254,24 @@ impl<'a> NodeChooser<'a> {
 
     fn scan_chunk(&mut self) {
         let end = self.nodes.slot_count().min(self.scan_position + SCAN_CHUNK_SIZE.min(self.unscanned_count));
-        for (leaf, rank) in self.fitting_nodes(self.scan_position, end) {
-            if self.criteria.is_last_choice(rank.node, self.nodes.entry_at(rank.node)) {
+        let mut used = self.task_locations.iter_from(NodeSlot(self.scan_position)).peekable();
+        for node in (self.scan_position..end).map(NodeSlot) {
+            let on_node =
+                used.next_if(|(at, _)| *at == node).map_or_else(TaskCounts::default, |(_, on_node)| on_node);
+            let Some(leaf) = self.constraint_class.leaf_group(node) else { continue };
+            let (group, host) = (&mut self.groups[leaf as usize], self.nodes.entry_at(node));
+            if self.skips_worse_nodes && group.has_better_node(on_node) || !self.criteria.fits(host, on_node)
+            {
+                continue;
+            }
+            let rank = self.ranking.rank(host, node, on_node);
+            if self.criteria.is_last_choice(node, host) {
                 self.last_choice_nodes.push((leaf, rank));
             } else {
-                self.add_candidate(leaf, rank);
+                group.add(rank);
             }
         }
         self.unscanned_count -= end - self.scan_position;
         self.scan_position = if end == self.nodes.slot_count() { 0 } else { end };
-    }
-
-    /// Returns the nodes at table positions `from..end` that meet the constraints and have capacity for a task.
-    fn fitting_nodes(&self, from: u32, end: u32) -> Vec<(GroupId, NodeRank)> {
-        let mut used = self.task_locations.iter_from(NodeSlot(from)).peekable();
-        let fitting = (from..end).map(NodeSlot).filter_map(|node| {
-            let on_node =
-                used.next_if(|(at, _)| *at == node).map_or_else(TaskCounts::default, |(_, on_node)| on_node);
-            let (leaf, host) = (self.constraint_class.leaf_group(node)?, self.nodes.entry_at(node));
-            self.criteria.fits(host, on_node).then(|| (leaf, self.ranking.rank(host, node, on_node)))
-        });
-        let mut ranks = Vec::with_capacity((end - from) as usize);
-        ranks.extend(fitting);
-        ranks
-    }
-
-    fn add_candidate(&mut self, leaf: GroupId, rank: NodeRank) {
-        let list = &mut self.groups[leaf as usize];
-        list.unused_nodes += usize::from(rank.replicas == 0);
-        list.nodes.push(Reverse(rank));
     }
 }

@@ -55,7 +55,7 @@ impl Scheduler {
     }
 
     pub fn would_overload(&self, node: NodeId, request: &PlacementRequest<'_>) -> bool {
-        self.rank_of(node, request).is_some_and(|rank| rank.excess > 0)
+        self.rank_of(node, request).is_some_and(|rank| rank.is_overloaded())
     }
 
     pub fn best_of(

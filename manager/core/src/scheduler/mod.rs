@@ -11,7 +11,7 @@
 //!   recently down;
 //! - each spread preference, outermost first: the group with the fewest tasks of the service, then the group whose best
 //!   node ranks better;
-//! - [`rank`]: least overload of the expected [`memory`]; fewest tasks of the service; with a reservation, at most 80%
+//! - [`rank`]: least overload of the expected [`memory`]; fewest tasks of the service; with a reservation, at most 70%
 //!   full, and without one, most free memory; fewest tasks; the smallest node ID.
 //!
 //! A task that already has a replacement does not count as a task of the service or of its node.
@@ -282,8 +282,15 @@ impl Scheduler {
         let criteria = FitCriteria { failing_nodes, now, ..FitCriteria::new(request.placement, footprint) };
         let class = self.constraint_classes.get_or_build(request.placement, &self.nodes);
         let locations = self.services.get_or_default(request.service);
-        let mut chooser =
-            NodeChooser::new(class, &mut self.nodes, locations, criteria, ranking, self.scan_start);
+        let mut chooser = NodeChooser::new(
+            class,
+            &mut self.nodes,
+            locations,
+            criteria,
+            ranking,
+            request.tasks.len(),
+            self.scan_start,
+        );
         let result = act(&mut chooser);
         self.scan_start = chooser.scan_position();
         if locations.is_empty() {

@@ -175,8 +175,12 @@ impl NodeTable {
 
     /// Records that a starting task is running, so that another task may start.
     pub(super) fn mark_started(&mut self, slot: NodeSlot) {
-        self.hosts[slot.index()].starting_count -= 1;
-        self.freed_nodes.insert(slot);
+        let host = &mut self.hosts[slot.index()];
+        // No task waits for this start unless the limit could have stopped a service.
+        if !host.may_start(host.starting_count) {
+            self.freed_nodes.insert(slot);
+        }
+        host.starting_count -= 1;
     }
 
     pub(super) fn release(&mut self, slot: NodeSlot, footprint: &Footprint) {
@@ -264,6 +268,7 @@ impl NodeEntry {
         self.node.as_ref().map(|node| node.engine.resources).unwrap_or_default().saturating_sub(self.reserved)
     }
 
+    #[inline]
     pub(super) fn resources_free_for(&self, service: ServiceId, ignores_memory_limit: bool) -> Resources {
         let free = if ignores_memory_limit { self.free_machine_resources() } else { self.free_resources() };
         match self.held.as_deref() {

@@ -7,22 +7,38 @@ use super::nodes::{NodeEntry, NodeSlot};
 use super::task_locations::TaskCounts;
 
 /// A task with a reservation avoids the nodes that it would fill beyond this share.
-const TIGHT_PERCENT: u64 = 80;
+const TIGHT_PERCENT: u64 = 70;
 /// A node that is at most half full, and has memory for this many more tasks, ranks like any other such node.
 const AMPLE_TASKS: u64 = 32;
 /// Memory is compared in steps of at most this fraction of the typical task, so that noise does not decide.
-const STEPS_PER_TASK: u64 = 2;
+const STEPS_PER_TASK: u64 = 4;
+const MAX_STEPS: u64 = 60_000;
 
-/// A node's sort key as a candidate. The smallest rank is the best. Memory is counted in steps.
+/// How well a task suits a node. Smaller values are better, and earlier fields decide. Memory is counted in steps.
+#[derive(Default)]
+struct Suitability {
+    /// The memory beyond the node's capacity, once the replaced tasks have stopped.
+    lasting_excess: u64,
+    /// The overload while the replaced tasks still run.
+    excess: u64,
+    replicas: u64,
+    is_tight: bool,
+    unreserved_percent: u64,
+    /// 0 if free memory is ample or plays no part. Otherwise it rises as the free memory falls.
+    scarcity: u64,
+}
+
+/// The bit positions of those fields in a [`NodeRank`]. Comparing ranks is the scheduler's main cost.
+const LASTING_EXCESS: u32 = 54;
+const EXCESS: u32 = 44;
+const REPLICAS: u32 = 24;
+const TIGHT: u32 = 23;
+const UNRESERVED: u32 = 16;
+
+/// A node's sort key as a candidate. The smallest rank is the best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct NodeRank {
-    /// The overload once the replaced tasks have stopped. The next field is the overload while they still run.
-    lasting_excess: u16,
-    pub excess: u16,
-    pub replicas: u32,
-    is_tight: bool,
-    /// 0 if free memory is ample or plays no part. Otherwise it rises as the free memory falls.
-    scarcity: u16,
+    suitability: u64,
     tasks: u32,
     pub id: NodeId,
     pub node: NodeSlot,
@@ -38,6 +54,7 @@ pub enum ChoiceReason {
     LeastOverload,
     FewestReplicas,
     NotTight,
+    BestFit,
     MostFreeMemory,
     FewestTasks,
     Tie,
@@ -73,6 +90,12 @@ impl Ranking {
 
     #[inline]
     pub fn rank(&self, host: &NodeEntry, node: NodeSlot, on_node: TaskCounts) -> NodeRank {
+        let tasks = host.task_count - (on_node.tasks - on_node.unreplaced_tasks);
+        NodeRank { suitability: self.suitability(host, on_node).pack(), tasks, id: host.id, node }
+    }
+
+    #[inline]
+    fn suitability(&self, host: &NodeEntry, on_node: TaskCounts) -> Suitability {
         let replaced = on_node.tasks - on_node.unreplaced_tasks;
         let after_stop = |total: u64, each: u64| total.saturating_sub(each.saturating_mul(replaced.into()));
         let Resources { cpu_nanos, memory_bytes } = self.reservations;
@@ -80,26 +103,22 @@ impl Ranking {
         let with_replaced = host.expected_bytes(self.typical_bytes).saturating_add(self.task_bytes);
         let lasting = after_stop(with_replaced, self.task_bytes);
         let is_tight = |total: u64, capacity: u64| total > capacity / 100 * TIGHT_PERCENT;
-        let mut rank = NodeRank {
-            lasting_excess: 0,
-            excess: 0,
-            replicas: on_node.unreplaced_tasks,
+        let mut rank = Suitability {
+            replicas: on_node.unreplaced_tasks.into(),
             is_tight: cpu_nanos > 0
                 && is_tight(after_stop(reserved.cpu_nanos, cpu_nanos), host.capacity.cpu_nanos)
                 || memory_bytes > 0 && is_tight(lasting, host.capacity.memory_bytes),
-            scarcity: 0,
-            tasks: host.task_count - replaced,
-            id: host.id,
-            node,
+            ..Suitability::default()
         };
         if self.typical_bytes == 0 {
             return rank;
         }
         let limit = fill_limit(host.capacity.memory_bytes, reserved.memory_bytes);
         if with_replaced > limit {
-            let excess = |bytes: u64| if bytes > limit { self.steps(bytes - limit) + 1 } else { 0 };
-            rank.lasting_excess = excess(lasting);
-            rank.excess = excess(if self.starts_first { with_replaced } else { lasting });
+            let excess =
+                |bytes: u64, limit: u64| if bytes > limit { self.steps(bytes - limit) + 1 } else { 0 };
+            rank.lasting_excess = excess(lasting, host.capacity.memory_bytes);
+            rank.excess = excess(if self.starts_first { with_replaced } else { lasting }, limit);
         }
         // Ranking reserved tasks by free memory would scatter it, so that a large reservation fits nowhere.
         if self.task_bytes > memory_bytes || memory_bytes == 0 {
@@ -110,20 +129,29 @@ impl Ranking {
                 }
             };
             rank.scarcity = self.scarcity(host, lasting, free_bytes);
+        } else if rank.is_tight {
+            // Among nodes that reservations nearly fill, the fullest comes first, so that the others keep their capacity.
+            let percent = |part: u64, whole: u64, each: u64| after_stop(part, each) / (whole / 100).max(1);
+            let fill = percent(reserved.cpu_nanos, host.capacity.cpu_nanos, cpu_nanos).max(percent(
+                reserved.memory_bytes,
+                host.capacity.memory_bytes,
+                memory_bytes,
+            ));
+            rank.unreserved_percent = 100_u64.saturating_sub(fill.max(TIGHT_PERCENT));
         }
         rank
     }
 
-    fn scarcity(&self, host: &NodeEntry, expected_bytes: u64, free_bytes: u64) -> u16 {
+    fn scarcity(&self, host: &NodeEntry, expected_bytes: u64, free_bytes: u64) -> u64 {
         if expected_bytes <= host.capacity.memory_bytes / 2 && free_bytes / AMPLE_TASKS >= self.task_bytes {
             return 0;
         }
         // A node without a current report may have filled up.
-        u16::MAX - self.steps(if host.memory.has_current_report { free_bytes } else { free_bytes / 2 })
+        MAX_STEPS + 1 - self.steps(if host.memory.has_current_report { free_bytes } else { free_bytes / 2 })
     }
 
-    fn steps(&self, bytes: u64) -> u16 {
-        u16::try_from(bytes >> self.step_bits).unwrap_or(u16::MAX).min(u16::MAX - 1)
+    fn steps(&self, bytes: u64) -> u64 {
+        (bytes >> self.step_bits).min(MAX_STEPS)
     }
 
     /// Describes the choice of `host`, to which the task is already charged.
@@ -140,18 +168,36 @@ impl Ranking {
     }
 }
 
+impl Suitability {
+    fn pack(&self) -> u64 {
+        let field = |value: u64, from: u32, end: u32| value.min((1 << (end - from)) - 1) << from;
+        field(self.lasting_excess, LASTING_EXCESS, u64::BITS)
+            | field(self.excess, EXCESS, LASTING_EXCESS)
+            | field(self.replicas, REPLICAS, EXCESS)
+            | field(self.is_tight.into(), TIGHT, REPLICAS)
+            | field(self.unreserved_percent, UNRESERVED, TIGHT)
+            | self.scarcity
+    }
+}
+
 impl NodeRank {
+    pub fn is_overloaded(&self) -> bool {
+        self.suitability >> EXCESS > 0
+    }
+
+    pub fn replicas(&self) -> u32 {
+        ((self.suitability % (1 << EXCESS)) >> REPLICAS) as u32
+    }
+
     pub fn advantage_over(&self, other: &Self) -> ChoiceReason {
-        let rules = [
-            (
-                (self.lasting_excess, self.excess) != (other.lasting_excess, other.excess),
-                ChoiceReason::LeastOverload,
-            ),
-            (self.replicas != other.replicas, ChoiceReason::FewestReplicas),
-            (self.is_tight != other.is_tight, ChoiceReason::NotTight),
-            (self.scarcity != other.scarcity, ChoiceReason::MostFreeMemory),
-            (self.tasks != other.tasks, ChoiceReason::FewestTasks),
-        ];
-        rules.into_iter().find(|(differs, _)| *differs).map_or(ChoiceReason::Tie, |(_, reason)| reason)
+        match (self.suitability ^ other.suitability).checked_ilog2() {
+            Some(EXCESS..) => ChoiceReason::LeastOverload,
+            Some(REPLICAS..) => ChoiceReason::FewestReplicas,
+            Some(TIGHT) => ChoiceReason::NotTight,
+            Some(UNRESERVED..) => ChoiceReason::BestFit,
+            Some(_) => ChoiceReason::MostFreeMemory,
+            None if self.tasks != other.tasks => ChoiceReason::FewestTasks,
+            None => ChoiceReason::Tie,
+        }
     }
 }

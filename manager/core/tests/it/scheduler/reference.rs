@@ -146,7 +146,7 @@ impl ReferenceScheduler {
                 (of(request.reservations), self.tasks_on(node.id).map(|it| of(it.reservations)).sum::<u64>());
             each > 0
                 && (reserved + each).saturating_sub(each * replaced as u64)
-                    > of(node.engine.resources) / 100 * 80
+                    > of(node.engine.resources) / 100 * 70
         };
         (
             replicas as u32,
