@@ -22,6 +22,8 @@ pub(super) struct MemoryLoad {
     /// The use outside tasks, from the node's last report.
     pub outside_bytes: u64,
     pub has_current_report: bool,
+    /// The known memory of the tasks that stop once their replacements are ready, including their reservations.
+    pub replaced_bytes: u64,
     above_reserved_bytes: u64,
     unmeasured_tasks: u32,
     unsettled_services: u32,
@@ -30,6 +32,7 @@ pub(super) struct MemoryLoad {
 /// The part of a [`MemoryLoad`] that one service causes.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct MemoryCharge {
+    replaced_bytes: u64,
     above_reserved_bytes: u64,
     unmeasured_tasks: u32,
     unsettled_services: u32,
@@ -39,6 +42,12 @@ impl MemoryCharge {
     pub fn new(counts: TaskCounts, peak: Option<Peak>) -> Self {
         let used_bytes = peak.map_or(0, |it| it.bytes).saturating_mul(counts.tasks.into());
         Self {
+            replaced_bytes: match counts.tasks - counts.unreplaced_tasks {
+                0 => 0,
+                replaced => {
+                    used_bytes.max(counts.reserved_bytes) / u64::from(counts.tasks) * u64::from(replaced)
+                }
+            },
             above_reserved_bytes: used_bytes.saturating_sub(counts.reserved_bytes),
             unsettled_services: u32::from(
                 counts.tasks > 0 && counts.reserved_bytes == 0 && peak.is_some_and(|it| !it.is_settled),
@@ -56,6 +65,8 @@ impl MemoryLoad {
             .wrapping_add(after.above_reserved_bytes);
         self.unsettled_services =
             self.unsettled_services - before.unsettled_services + after.unsettled_services;
+        self.replaced_bytes =
+            self.replaced_bytes.wrapping_sub(before.replaced_bytes).wrapping_add(after.replaced_bytes);
         self.unmeasured_tasks = self.unmeasured_tasks - before.unmeasured_tasks + after.unmeasured_tasks;
     }
 

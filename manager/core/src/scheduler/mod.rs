@@ -48,7 +48,7 @@ pub use failures::FailureSource;
 use failures::RecentFailures;
 use hash_map::LookupMap;
 pub use memory::Peak;
-pub use moves::{MovableTask, MovePlan};
+pub use moves::{MAX_MOVES, MovableTask, MovePlan};
 use nodes::{Footprint, NodeEntry, NodeSlot, NodeTable};
 pub use rank::{ChoiceReason, NodeChoice};
 pub use request::{NodeStatus, PlacedTask, PlacementPlan, PlacementRequest};
@@ -167,7 +167,12 @@ impl Scheduler {
             let change = |on_node: &mut TaskCounts| {
                 if stays { on_node.unreplaced_tasks += 1 } else { on_node.unreplaced_tasks -= 1 }
             };
-            locations.update_counts(allocation.node, change);
+            let counts = locations.update_counts(allocation.node, change);
+            self.nodes.charge_memory(
+                allocation.node,
+                counts,
+                self.peaks.get(&allocation.footprint.service).copied(),
+            );
         }
     }
 

@@ -13,7 +13,7 @@ use super::memory::{fill_limit, task_bytes};
 use super::nodes::{Footprint, NodeEntry, NodeSlot, Schedulability};
 use super::{ExclusionCause, PlacedTask, PlacementRequest, Scheduler, TaskAllocation, matches_placement};
 
-const MAX_MOVES: usize = 3;
+pub const MAX_MOVES: usize = 3;
 /// The search considers this many sources and destinations, and the largest movable tasks of each source.
 const MAX_SEARCHED_NODES: usize = 64;
 const MAX_SEARCHED_TASKS: usize = 16;

@@ -101,7 +101,10 @@ impl Ranking {
         let Resources { cpu_nanos, memory_bytes } = self.reservations;
         let reserved = host.reserved.saturating_add(self.reservations);
         let with_replaced = host.expected_bytes(self.typical_bytes).saturating_add(self.task_bytes);
-        let lasting = after_stop(with_replaced, self.task_bytes);
+        let lasting = match self.typical_bytes {
+            0 => after_stop(with_replaced, self.task_bytes),
+            _ => with_replaced.saturating_sub(host.memory.replaced_bytes),
+        };
         let is_tight = |total: u64, capacity: u64| total > capacity / 100 * TIGHT_PERCENT;
         let mut rank = Suitability {
             replicas: on_node.unreplaced_tasks.into(),
@@ -114,21 +117,25 @@ impl Ranking {
             return rank;
         }
         let limit = fill_limit(host.capacity.memory_bytes, reserved.memory_bytes);
+        let excess = |bytes: u64, limit: u64| if bytes > limit { self.steps(bytes - limit) + 1 } else { 0 };
+        if self.peak.is_none() && memory_bytes == 0 {
+            // The guess only decides whether the task's share of the free memory matters more than spreading replicas.
+            let known = host.expected_bytes(0).saturating_sub(host.memory.replaced_bytes);
+            let share = host.memory.share_for_unknown_task(limit.saturating_sub(known), replaced);
+            return Suitability {
+                lasting_excess: excess(known, limit),
+                excess: excess(self.task_bytes, share),
+                scarcity: self.scarcity(host, lasting, share),
+                ..rank
+            };
+        }
         if with_replaced > limit {
-            let excess =
-                |bytes: u64, limit: u64| if bytes > limit { self.steps(bytes - limit) + 1 } else { 0 };
             rank.lasting_excess = excess(lasting, host.capacity.memory_bytes);
             rank.excess = excess(if self.starts_first { with_replaced } else { lasting }, limit);
         }
         // Ranking reserved tasks by free memory would scatter it, so that a large reservation fits nowhere.
         if self.task_bytes > memory_bytes || memory_bytes == 0 {
-            let free_bytes = match self.peak {
-                Some(_) => limit.saturating_sub(lasting),
-                None => {
-                    host.memory.share_for_unknown_task(limit.saturating_sub(host.expected_bytes(0)), replaced)
-                }
-            };
-            rank.scarcity = self.scarcity(host, lasting, free_bytes);
+            rank.scarcity = self.scarcity(host, lasting, limit.saturating_sub(lasting));
         } else if rank.is_tight {
             // Among nodes that reservations nearly fill, the fullest comes first, so that the others keep their capacity.
             let percent = |part: u64, whole: u64, each: u64| after_stop(part, each) / (whole / 100).max(1);

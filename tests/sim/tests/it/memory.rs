@@ -165,3 +165,27 @@ fn a_newly_reported_cgroup_limit_moves_nothing_but_limits_new_tasks() {
     run_reporting(&mut world, 70);
     assert_eq!((world.running_ids("old"), hosts(&mut world, "new")), (before, vec![1, 1]));
 }
+
+#[test]
+fn a_stack_that_fits_overloads_no_node_when_it_is_deployed_or_updated() {
+    for seed in 0..4 {
+        let mut world = TestWorld::with_agents(seed, 1, 3);
+        for (host, name) in ["big-73", "mid-34"].into_iter().enumerate() {
+            let mut spec = pinned(specs::service(name, 1), host);
+            spec.task.restart.in_place = true;
+            world.run_service(&spec, 1);
+        }
+        run_reporting(&mut world, 36);
+        let mut all: Vec<_> = (0..8).map(|it| specs::service(&format!("s{it}-15"), 1)).collect();
+        for version in 0..3 {
+            all.iter_mut().for_each(|spec| {
+                (spec.task.force_update, spec.update.order) = (version, Some(UpdateOrder::StopFirst))
+            });
+            world.command(specs::deploy_request(&specs::stack("app", &Vec::from_iter(&all)))).unwrap();
+            run_reporting(&mut world, 12);
+            let mut used = [73, 34, 0];
+            all.iter().for_each(|spec| used[hosts(&mut world, &spec.name)[0]] += 15);
+            assert!(used.iter().all(|it| *it <= 95), "seed {seed}, version {version}: {used:?}");
+        }
+    }
+}

@@ -14,7 +14,7 @@ use super::rebalance::REBALANCE_MOVE_TIMEOUT;
 use crate::observed::ObservedState;
 use crate::orchestrator::{StatusReason, is_equivalent};
 use crate::placement::{host_ports, placement_request, with_group_constraints};
-use crate::scheduler::{MovePlan, PlacementRequest, matches_placement};
+use crate::scheduler::{MAX_MOVES, MovePlan, PlacementRequest, matches_placement};
 use crate::store::Store;
 
 /// The number of waiting tasks, and of overloaded nodes, for which one pass searches for moves.
@@ -25,8 +25,9 @@ const RELIEF_PERIOD: Duration = Duration::from_secs(120);
 #[derive(Debug, Default)]
 pub(super) struct CapacityMoves {
     active: Option<ActivePlan>,
-    /// Each node's newest task that may be unable to run elsewhere, with the time of its placement.
-    pinned_tasks: BTreeMap<NodeId, (TaskId, Timestamp)>,
+    /// Each node's newest task that may be unable to run elsewhere, with the time of its placement and the moves that
+    /// it may still cause as it grows.
+    pinned_tasks: BTreeMap<NodeId, (TaskId, Timestamp, usize)>,
     /// The service and slot of the last search.
     cursor: Option<(ServiceId, u32)>,
 }
@@ -70,7 +71,7 @@ impl CapacityMoves {
         if !request.is_global
             && (request.required_node.is_some() || !request.placement.constraints.is_empty())
         {
-            self.pinned_tasks.extend(placed.iter().map(|(task, node)| (*node, (*task, now))));
+            self.pinned_tasks.extend(placed.iter().map(|(task, node)| (*node, (*task, now, MAX_MOVES))));
         }
     }
 }
@@ -238,16 +239,19 @@ impl Planner {
 
     fn plan_relief(&mut self, observed: &ObservedState, store: &Store, now: Timestamp) -> Option<ActivePlan> {
         let (state, pinned) = (&self.state, &mut self.capacity_moves.pinned_tasks);
-        pinned.retain(|_, (_, since)| now.since(*since) < RELIEF_PERIOD);
-        let overloaded = pinned.iter().filter(|(node, (task, _))| {
+        pinned.retain(|_, (_, since, _)| now.since(*since) < RELIEF_PERIOD);
+        let overloaded = pinned.iter().filter(|(node, (task, ..))| {
             state.scheduler.overload_bytes(**node) > 0
                 && store.task(*task).is_some_and(|it| is_pinned(it, store))
                 && is_settled(**node, store)
         });
-        let plan = overloaded.take(SEARCHES_PER_PASS).find_map(|(node, (_, since))| {
-            state.scheduler.plan_relief(now, *node, &state.movable_tasks(*node, *since, now, store, observed))
+        let plan = overloaded.take(SEARCHES_PER_PASS).find_map(|(node, (_, since, moves_left))| {
+            state
+                .scheduler
+                .plan_relief(now, *node, &state.movable_tasks(*node, *since, now, store, observed))
+                .filter(|plan| plan.moves.len() <= *moves_left)
         })?;
-        pinned.remove(&plan.node);
+        pinned.entry(plan.node).and_modify(|(.., moves_left)| *moves_left -= plan.moves.len());
         Some(ActivePlan { plan, since: now, waiting: None })
     }
 }

@@ -122,6 +122,21 @@ fn a_failed_move_is_undone_and_tried_again_later() {
     assert_eq!(hosts(&mut world, "large"), [0]);
 }
 
+#[test]
+fn a_growing_pinned_task_causes_up_to_three_moves() {
+    let mut world = TestWorld::with_agents(2, 1, 1);
+    (0..5).for_each(|it| world.run_service(&specs::service(&format!("s{it}-15"), 1), 1));
+    world.join(1);
+    world.run_service(&pinned(specs::service("db", 1), 0), 1);
+    for (size, moved) in [("db-22", 1), ("db-37", 2), ("db-52", 3), ("db-67", 3)] {
+        (0..2).for_each(|host| {
+            world.report_memory(host, 0, |name| use_by_name(if name == "db" { size } else { name }))
+        });
+        world.run_for(Duration::from_secs(8));
+        assert_eq!(world.node(specs::node_id(1)).tasks, moved);
+    }
+}
+
 /// Draws a service, and returns whether its tasks may move.
 fn random_service(world: &mut TestWorld, number: usize) -> (ServiceSpec, bool) {
     let reserved = if number < 6 || number % 3 == 2 { 7 * world.random(0..5) } else { world.random(55..92) };
