@@ -53,8 +53,8 @@ fn a_reservation_protects_its_task_when_the_node_runs_out_of_memory() {
     cluster.ctl_ok(&format!("{create} --name db --reserve-memory 180m busybox:1 sh -c '{hold}'"));
     cluster.wait_stdout("capacity db --format json", |text| {
         let report: serde_json::Value = serde_json::from_str(text).unwrap_or_default();
-        report["Services"][0]["UsedBytes"].as_u64() >= Some(150 << 20)
-            && report["Nodes"][0]["TotalBytes"] == 256 << 20
+        report[0]["Services"][0]["UsedBytes"].as_u64() >= Some(150 << 20)
+            && report[0]["Nodes"][0]["TotalBytes"] == 256 << 20
     });
     assert_eq!(std::fs::read_to_string(format!("/proc/{idle}/oom_score_adj")).unwrap(), "704\n");
 
