@@ -41,6 +41,14 @@ impl Draw<'_> {
         Some(RotateRoot { base_version: cluster.version, rotation: Box::new(rotation) })
     }
 
+    /// Sets encryption to one of the choices, or renews the keys if it has that value. A renewal is accepted only while
+    /// encryption is on, which two independent draws would rarely arrange.
+    pub fn change_encryption<const N: usize>(&mut self, choices: [bool; N]) -> Option<AnyCommand> {
+        let enable = self.pick(choices);
+        let is_on = self.state.cluster.as_ref()?.encryption != ClusterEncryption::Off;
+        Some(if enable == is_on { RenewTunnelKeys.into() } else { SetEncryption(enable).into() })
+    }
+
     pub fn docker_settings(&mut self) -> DockerSettings {
         DockerSettings { docker_as_sent: self.text(4), ..Default::default() }
     }
