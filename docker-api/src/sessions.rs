@@ -52,6 +52,8 @@ pub struct Console {
     pub window_size: watch::Sender<Option<v1::WindowSize>>,
     /// Read-locked by clients that still need the output or exit code. Automatic removal takes the write lock.
     pub output_reader_lock: Arc<RwLock<()>>,
+    /// Read-locked by log streams. A removal waits briefly for them, because it deletes the logs.
+    pub log_reader_lock: Arc<RwLock<()>>,
 }
 
 impl Sessions {

@@ -34,17 +34,21 @@ impl LogFollower {
         if self.subscription.health_checks {
             return self.send_check_results().await;
         }
-        let mut reader = None;
+        let (mut reader, mut last_info) = (None, None);
         loop {
             // Query the state before reading, so that the read includes all output of a task that has exited.
-            let Some(task_info) = self.queries.task_summary(self.task).await else { return Ok(()) };
+            let current = self.queries.task_summary(self.task).await;
+            // A task can exit and be removed between two polls. Its open log still has the last lines.
+            let has_ended = current.as_ref().is_none_or(|it| it.state.is_final());
+            last_info = current.or(last_info);
+            let Some(task_info) = &last_info else { return Ok(()) };
             if reader.is_none() {
                 reader = self.executor.open_log(self.task, self.log_options());
             }
             if let Some(open) = reader.take() {
-                reader = Some(self.send_all(open, &task_info).await?);
+                reader = Some(self.send_all(open, task_info).await?);
             }
-            if task_info.state.is_final() || !self.subscription.follow {
+            if has_ended || !self.subscription.follow {
                 return Ok(());
             }
             tokio::select! {

@@ -31,6 +31,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long attached clients may take to read the output before `--rm` deletes it.
 pub const OUTPUT_READ_TIMEOUT: Duration = Duration::from_secs(60 * 60);
+/// How long a removal waits for the container's log streams. docker-py reads the logs only after the removal.
+const LOG_READ_TIMEOUT: Duration = Duration::from_secs(5);
 const KEEP_INTERVAL: Duration = Duration::from_secs(4);
 const MAX_UPDATE_ATTEMPTS: u32 = 5;
 
@@ -143,7 +145,7 @@ async fn clean_up_after_exit(cluster: Cluster, sessions: Arc<Sessions>, before: 
                 }
             };
             let _ = timeout(OUTPUT_READ_TIMEOUT, read).await;
-            return cluster.remove_service(id).await;
+            return remove_after_logs(&cluster, &sessions, id).await;
         }
         if has_restart_policy(&exited) {
             return Ok(());
@@ -161,6 +163,12 @@ async fn clean_up_after_exit(cluster: Cluster, sessions: Arc<Sessions>, before: 
             "cannot clean up after a `docker run` container"
         );
     }
+}
+
+/// Removes a container that has exited. As in Docker, a log stream that is already open still gets all output.
+async fn remove_after_logs(cluster: &Cluster, sessions: &Sessions, id: &str) -> Result<()> {
+    drop(timeout(LOG_READ_TIMEOUT, sessions.console(id).log_reader_lock.write()).await);
+    cluster.remove_service(id).await
 }
 
 fn has_restart_policy(container: &Container) -> bool {
@@ -310,7 +318,7 @@ pub async fn remove(call: ApiCall) -> Result {
         )));
     }
     if container.is_standalone() {
-        none_if_not_found(call.cluster().remove_service(container.id()).await)?;
+        none_if_not_found(remove_after_logs(call.cluster(), call.sessions(), container.id()).await)?;
         if call.query_flag("v") {
             anonymous_volumes::remove(call.cluster(), &container).await?;
         }

@@ -1,6 +1,7 @@
 //! Logs of services, tasks and containers.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
@@ -59,6 +60,8 @@ async fn stream_logs(call: &ApiCall, source: &Container, details_have_ids: bool)
         Duration::MAX
     };
     let cluster = call.cluster().clone();
+    let console = call.sessions().console(source.id());
+    let reading = Arc::clone(&console.log_reader_lock).read_owned().await;
     let earlier = earlier_runs::log_requests(&cluster, source, &request).await?;
     let entries = cluster.logs().subscribe(request).await?.into_inner();
     let has_details = call.query_flag("details");
@@ -71,6 +74,7 @@ async fn stream_logs(call: &ApiCall, source: &Container, details_have_ids: bool)
         attributes: has_details.then(|| attributes(source)),
     };
     stream(framing.content_type(call.version), |output| async move {
+        let _reading = (reading, console);
         for request in earlier {
             format.write(cluster.logs().subscribe(request).await?.into_inner(), &output).await?;
         }

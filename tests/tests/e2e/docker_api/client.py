@@ -9,6 +9,10 @@ for version in ["1.24", "auto"]:
     assert [service.name for service in client.services.list()] == ["web"]
     assert client.containers.run("busybox:1", "echo hi", remove=True) == b"hi\n"
 
+# A removal must not overtake the logs, wherever the exit falls between two polls of the node.
+for delay in range(10, 20, 2):
+    assert client.containers.run("busybox:1", f"sh -c 'sleep 0.{delay}; echo hi'", remove=True) == b"hi\n"
+
 client.services.get("web").update(labels={})
 assert client.nodes.list()[0].attrs["ManagerStatus"]["Leader"]
 assert client.images.get("busybox:1").tags == ["busybox:1"]
