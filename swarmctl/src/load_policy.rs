@@ -1,4 +1,5 @@
-//! The `--ready-timeout`, `--autoscale`, `--canary` and `--sleep-after` flags. Keys that a flag omits keep their current values.
+//! The `--ready-timeout`, `--autoscale`, `--canary`, `--sleep-after` and `--replace-outliers` flags.
+//! Keys that a flag omits keep their current values.
 
 use swarm_compose::{Error, load_policy_syntax as syntax};
 use swarm_model::{Autoscale, CanaryPolicy};
@@ -100,6 +101,12 @@ fn format_error(key: &str, error: &Error) -> String {
         Some(advice) => format!("{key} {error}; {advice}"),
         None => format!("{key} {error}"),
     }
+}
+
+pub fn set_replace_outliers(spec: &mut v1::ServiceSpec, text: &str) -> Result<(), String> {
+    let delay = syntax::parse_replacement_delay(text).map_err(|error| format_error("the delay", &error))?;
+    spec.replace_outliers = delay.map(|it| u64::try_from(it.as_micros()).unwrap_or(u64::MAX));
+    Ok(())
 }
 
 #[cfg(test)]

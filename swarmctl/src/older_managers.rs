@@ -1,7 +1,7 @@
 //! Rejects options that older managers would silently ignore, e.g. the host address of a published port.
 
 use swarm_compose::cluster::Stack;
-use swarm_model::{BindFlags, Mount, MountKind, ServiceSpec};
+use swarm_model::{BindFlags, Ejection, Mount, MountKind, ServiceSpec};
 use swarm_proto::v1;
 
 use crate::client::Client;
@@ -16,6 +16,12 @@ pub async fn check_service(client: &Client, spec: &v1::ServiceSpec) -> Result<()
     let needs_format_14 =
         has_rules || has_launched || spec.readiness.is_some() || spec.sleep.is_some() || has_node_scope;
     check_format_14_support(client, needs_format_14.then_some(spec.name.as_str())).await?;
+    let handles_outliers = spec.replace_outliers.is_some()
+        || spec.readiness.is_some_and(|it| it.ignore_requests)
+        || spec.routes.iter().flat_map(|it| &it.rules).any(|it| it.retry);
+    if handles_outliers && !has_format(client, Ejection::FORMAT).await? {
+        return Err(unsupported_failure(&spec.name));
+    }
     let mut mounts = spec.mounts();
     if mounts.any(|it| it.bind_no_exec || it.bind_no_symfollow)
         && !has_format(client, BindFlags::FORMAT).await?
@@ -49,7 +55,12 @@ pub async fn adapt_stack(client: &Client, stack: &mut Stack) -> Result<()> {
         member.spec.adapt_to_format(format).iter().for_each(|warning| eprintln!("warning: {warning}"));
         let has_flags =
             |it: &Mount| matches!(it.kind, MountKind::Bind { flags, .. } if flags != BindFlags::default());
+        let spec = &member.spec;
+        let handles_outliers = spec.replace_outliers.is_some()
+            || spec.readiness.ignores_requests
+            || spec.routes.iter().any(|it| it.rules.retry);
         if format < 13 && member.spec.needs_format_13()
+            || format < Ejection::FORMAT && handles_outliers
             || format < BindFlags::FORMAT && member.spec.task.container.mounts.iter().any(has_flags)
         {
             return Err(unsupported_failure(&member.spec.name));

@@ -10,12 +10,14 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use swarm_model::legacy_text::exit_reason;
 use swarm_model::legacy_text::probe::ProbeFailure;
-use swarm_model::{Command, ContainerSpec, HealthState, Timestamp};
+use swarm_model::{Command, ContainerSpec, FailingCheck, HealthState, Timestamp};
 
 /// The number of health check results stored per task, as in Docker.
 const MAX_CHECK_RESULTS: usize = 5;
 /// The maximum length of the one-line summary of a check's output.
 const MAX_SUMMARY_BYTES: usize = 256;
+/// The first failure of an HTTP or TCP check is confirmed after this time, by a check that does not count as a retry.
+const CONFIRMATION_DELAY: Duration = Duration::from_millis(500);
 
 /// Until a container is healthy, the delay between checks is the largest of a minimum, a multiple of a check's
 /// duration, and a fraction of the elapsed start time.
@@ -110,6 +112,17 @@ pub struct Readiness {
     start_elapsed: Duration,
     #[serde(skip)]
     ignored_last_failure: bool,
+    #[serde(skip)]
+    confirmation: Confirmation,
+}
+
+/// The extra check after a healthy container's first failure.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Confirmation {
+    #[default]
+    None,
+    Due,
+    Failed,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -135,6 +148,7 @@ impl Readiness {
             unhealthy: None,
             start_elapsed: Duration::ZERO,
             ignored_last_failure: false,
+            confirmation: Confirmation::None,
         })
     }
 
@@ -166,6 +180,18 @@ impl Readiness {
             (None, _) => HealthState::Starting,
             (Some(_), None) => HealthState::Healthy,
             (Some(_), Some(_)) => HealthState::Unhealthy,
+        })
+    }
+
+    /// Returns the ports that get no new connections, after two failed checks in a row.
+    pub(crate) fn failing_check(&self) -> Option<FailingCheck> {
+        let check = self
+            .check
+            .as_ref()
+            .filter(|_| self.failures >= 2 || self.confirmation == Confirmation::Failed)?;
+        Some(match check.probe {
+            Probe::Command(_) => FailingCheck::AllPorts,
+            Probe::Http { port, .. } | Probe::Tcp { port } => FailingCheck::Port(port),
         })
     }
 
@@ -212,11 +238,18 @@ impl Readiness {
 
     pub(crate) fn record_result(&mut self, result: CheckResult) {
         self.ignored_last_failure = false;
+        let confirmation = std::mem::take(&mut self.confirmation);
         let Some(check) = &self.check else { return };
         if result.passed {
             (self.failures, self.fatal_error, self.unhealthy) = (0, None, None);
+        } else if confirmation == Confirmation::Due {
+            self.confirmation = Confirmation::Failed;
         } else if self.ready_since.is_some() {
             self.failures = self.failures.saturating_add(1);
+            if self.failures == 1 && check.is_confirmed_early() {
+                self.confirmation = Confirmation::Due;
+            }
+
             if self.failures >= check.retries && self.keep_unhealthy {
                 self.unhealthy = Some(result.describe(ProbeFailure::KeptUnhealthy));
             } else if self.failures >= check.retries {
@@ -239,17 +272,22 @@ impl Readiness {
     /// Clears the failures of a container that has been healthy before.
     pub(crate) fn clear_failures(&mut self) {
         if self.ready_since.is_some() {
-            (self.failures, self.fatal_error) = (0, None);
+            (self.failures, self.fatal_error, self.confirmation) = (0, None, Confirmation::None);
         }
     }
 
     /// Returns the delay until the next check. While the container starts, it counts towards the start timeout.
     pub(crate) fn next_check_delay(&mut self, pace: CheckPace) -> Duration {
         let Some(check) = &self.check else { return Duration::ZERO };
-        if self.ready_since.is_some() {
-            return check.interval;
-        }
+
         let took = self.results.last().map_or(Duration::ZERO, |last| last.took);
+        if self.ready_since.is_some() {
+            return match self.confirmation {
+                Confirmation::None => check.interval,
+                Confirmation::Due => CONFIRMATION_DELAY,
+                Confirmation::Failed => check.interval.saturating_sub(CONFIRMATION_DELAY + took),
+            };
+        }
         let delay =
             pace.min_delay.max(took * pace.duration_factor).max(self.start_elapsed / pace.elapsed_divisor);
         let delay = delay.min(check.start_interval);
@@ -259,6 +297,11 @@ impl Readiness {
 }
 
 impl Check {
+    /// A command gets no extra run, because it may have side effects and Docker runs it only at its interval.
+    fn is_confirmed_early(&self) -> bool {
+        !matches!(self.probe, Probe::Command(_)) && self.retries > 1 && self.interval > CONFIRMATION_DELAY * 2
+    }
+
     fn start_timeout(&self) -> Duration {
         self.start_period + self.interval * self.retries
     }
@@ -320,6 +363,26 @@ mod tests {
             }
             assert_eq!(readiness.fatal_error(), None, "after {now:?}");
             now += readiness.next_check_delay(pace);
+        }
+    }
+
+    #[test]
+    fn a_failing_check_stops_connections_early_but_the_task_keeps_all_its_retries() {
+        let command = Probe::Command(Command::Shell("true".to_owned()));
+        for (probe, expected) in
+            [(check().probe, (4_500, FailingCheck::Port(80))), (command, (34_000, FailingCheck::AllPorts))]
+        {
+            let mut readiness = readiness(Check { probe, ..check() });
+            readiness.set_ready(Timestamp::ZERO);
+            let (took, mut now, mut stopped) = (Duration::from_secs(2), Duration::ZERO, None);
+            while readiness.fatal_error().is_none() {
+                now += took + if now.is_zero() { now } else { readiness.next_check_delay(CheckPace::START) };
+                readiness.record_result(check_result(false, took));
+                stopped = stopped.or(readiness.failing_check().map(|it| (now.as_millis(), it)));
+            }
+            assert_eq!((stopped, now.as_secs()), (Some(expected), 66));
+            readiness.record_result(check_result(true, took));
+            assert_eq!(readiness.failing_check(), None);
         }
     }
 

@@ -8,11 +8,13 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::net::UnixStream;
 use tokio::net::unix::OwnedWriteHalf;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
+use crate::balance::Balancer;
 use crate::demand::Demands;
 use crate::endpoint::{Endpoint, Transport};
 use crate::protocol::{self, Report, Table, Traffic};
@@ -26,6 +28,9 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest wait for the response headers of forward authentication.
 const AUTH_TIMEOUT_MS: u64 = 30_000;
 
+/// The service, host and path of a route.
+type RouteKey = (String, String, String);
+
 pub struct AgentControl {
     shared: Arc<ProxyState>,
     routing_table_file: File,
@@ -33,7 +38,9 @@ pub struct AgentControl {
     /// The backends of the current routing table, and removed backends that still have requests in flight.
     endpoints: HashMap<SocketAddrV4, Arc<Endpoint>>,
     /// The request counters by service, host and path. A removed route stays until its last request is reported.
-    route_meters: HashMap<(String, String, String), Arc<RouteMeter>>,
+    route_meters: HashMap<RouteKey, Arc<RouteMeter>>,
+    /// The balancers of the current routing table.
+    balancers: HashMap<RouteKey, Arc<Mutex<Balancer>>>,
     rule_compiler: RuleCompiler,
     demands: Demands,
     /// Notified when a request to a removed backend has ended.
@@ -51,6 +58,7 @@ impl AgentControl {
             table_id: 0,
             endpoints: HashMap::new(),
             route_meters: HashMap::new(),
+            balancers: HashMap::new(),
             rule_compiler: RuleCompiler::default(),
             demands: Demands::default(),
             backend_released: Arc::default(),
@@ -153,6 +161,7 @@ impl AgentControl {
         let addresses: HashSet<_> = backends.flatten().map(|it| it.address).collect();
         let rules = self.rule_compiler.compile(&table, &self.shared.log);
         let mut routing = RoutingTable::default();
+        let previous = std::mem::take(&mut self.balancers);
         (routing.acme_challenges, routing.options) = (table.challenges, table.options);
         for &address in &addresses {
             let create = || Arc::new(Endpoint::new(address, threads, self.backend_released.clone()));
@@ -161,10 +170,10 @@ impl AgentControl {
             routing.endpoints.push(endpoint.clone());
         }
         for (spec, rules) in table.routes.into_iter().zip(rules) {
-            let key = (spec.service.clone(), spec.host.clone(), spec.path.clone());
+            let key = route_key(&spec);
             let meter =
                 self.route_meters.entry(key).or_insert_with(|| Arc::new(RouteMeter::new(threads))).clone();
-            routing.insert(self.build_route(spec, rules, meter));
+            routing.insert(self.build_route(spec, rules, meter, &previous));
         }
         for (target, backends) in table.auth_backends {
             let service = table.auth_services_that_sleep.remove(&target);
@@ -177,7 +186,8 @@ impl AgentControl {
                 ..protocol::Route::default()
             };
             // The meter is not reported, because each request also counts for its own route.
-            let route = self.build_route(spec, Rules::default(), Arc::new(RouteMeter::new(threads)));
+            let route =
+                self.build_route(spec, Rules::default(), Arc::new(RouteMeter::new(threads)), &previous);
             routing.auth_services.insert(target, Arc::new(route));
         }
         self.shared.certificates.replace(table.certificates, table.challenged_hosts, &self.shared.log);
@@ -190,7 +200,22 @@ impl AgentControl {
         self.table_id = table.id;
     }
 
-    fn build_route(&mut self, spec: protocol::Route, rules: Rules, meter: Arc<RouteMeter>) -> Route {
+    fn build_route(
+        &mut self,
+        spec: protocol::Route,
+        rules: Rules,
+        meter: Arc<RouteMeter>,
+        previous_balancers: &HashMap<RouteKey, Arc<Mutex<Balancer>>>,
+    ) -> Route {
+        let (key, canary) = (route_key(&spec), spec.canary.map(|it| it.revision));
+        let mut balancer = previous_balancers.get(&key).cloned().unwrap_or_default();
+        if !balancer.lock().has_backends(&spec.backends, canary) {
+            // Requests in flight keep the previous balancer, whose indexes they hold.
+            let successor = balancer.lock().successor(&spec.backends, canary, Instant::now());
+            balancer = Arc::new(Mutex::new(successor));
+        }
+        self.balancers.insert(key, balancer.clone());
+
         let endpoints = spec.backends.iter().map(|it| self.endpoints[&it.address].clone()).collect();
         let tls_name = rules.spec.backend_tls.then(|| {
             let host =
@@ -203,7 +228,7 @@ impl AgentControl {
         });
         let transport = Arc::new(Transport { http2: spec.h2c, tls_name });
         let demand = spec.can_sleep.then(|| self.demands.of_service(spec.service.clone()));
-        Route { spec, endpoints, meter, rules, transport, demand }
+        Route { spec, endpoints, balancer, meter, rules, transport, demand }
     }
 
     fn applied_report(&mut self) -> Report {
@@ -220,9 +245,20 @@ impl AgentControl {
         let now = Instant::now();
         let period = now - std::mem::replace(&mut self.reported_at, now);
         let mut report = Vec::new();
-        self.route_meters.retain(|(service, host, path), meter| {
+        self.route_meters.retain(|key @ (service, host, path), meter| {
             let in_use = Arc::strong_count(meter) > 1;
-            report.extend(meter.take_traffic(now, period).into_values().map(|counts| Traffic {
+            let mut revisions = meter.take_traffic(now, period);
+            if let Some(balancer) = self.balancers.get(key) {
+                for (revision, ejection) in balancer.lock().ejections(now) {
+                    revisions
+                        .entry(revision)
+                        .or_insert_with(|| Traffic { revision, ..Traffic::default() })
+                        .ejections
+                        .push(ejection);
+                }
+            }
+
+            report.extend(revisions.into_values().map(|counts| Traffic {
                 service: service.clone(),
                 host: host.clone(),
                 path: path.clone(),
@@ -232,6 +268,10 @@ impl AgentControl {
         });
         report
     }
+}
+
+fn route_key(route: &protocol::Route) -> RouteKey {
+    (route.service.clone(), route.host.clone(), route.path.clone())
 }
 
 /// Overwrites the stored table. A torn write leaves an empty file or incomplete JSON, never a mix of two tables.

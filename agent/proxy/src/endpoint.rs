@@ -51,9 +51,9 @@ pub struct Transport {
 pub struct Endpoint {
     pub address: SocketAddrV4,
     removed: AtomicBool,
-    /// Whether the backend may be excluded after a failure. If not, requests skip the lock on `ejected_until`.
-    ejected: AtomicBool,
-    ejected_until: Mutex<Instant>,
+    /// Whether the backend may be excluded after a failure. If not, requests skip the lock on `skipped_until`.
+    skipped: AtomicBool,
+    skipped_until: Mutex<Instant>,
     on_release: Arc<Notify>,
     shards: Box<[Padded<EndpointShard>]>,
 }
@@ -94,8 +94,8 @@ impl Endpoint {
         Self {
             address,
             removed: AtomicBool::new(false),
-            ejected: AtomicBool::new(false),
-            ejected_until: Mutex::new(Instant::now()),
+            skipped: AtomicBool::new(false),
+            skipped_until: Mutex::new(Instant::now()),
             on_release,
             shards: shards(threads),
         }
@@ -107,7 +107,7 @@ impl Endpoint {
     /// operations are sequentially consistent, so a request either stops here or is reported as draining.
     pub fn lease(self: &Arc<Self>, thread: usize) -> Option<BackendLease> {
         self.shards[thread].0.in_flight.fetch_add(1, SeqCst);
-        let lease = BackendLease { endpoint: self.clone(), thread, sender: None };
+        let lease = BackendLease { endpoint: self.clone(), thread, sender: None, is_reused: false };
         (!self.is_removed()).then_some(lease)
     }
 
@@ -122,7 +122,7 @@ impl Endpoint {
     /// Accepts requests again. An address that returns may belong to a new task, so its failures are forgotten.
     pub fn restore(&self) {
         if self.removed.swap(false, SeqCst) {
-            self.ejected.store(false, Relaxed);
+            self.skipped.store(false, Relaxed);
         }
     }
 
@@ -138,19 +138,19 @@ impl Endpoint {
         self.shards[thread].0.in_flight.load(Relaxed)
     }
 
-    pub fn eject(&self, duration: Duration) {
-        let mut until = self.ejected_until.lock();
+    pub fn skip_for(&self, duration: Duration) {
+        let mut until = self.skipped_until.lock();
         *until = Instant::now() + duration;
-        self.ejected.store(true, Relaxed);
+        self.skipped.store(true, Relaxed);
     }
 
     pub fn is_usable(&self) -> bool {
-        if self.ejected.load(Relaxed) {
-            let until = self.ejected_until.lock();
+        if self.skipped.load(Relaxed) {
+            let until = self.skipped_until.lock();
             if Instant::now() < *until {
                 return false;
             }
-            self.ejected.store(false, Relaxed);
+            self.skipped.store(false, Relaxed);
         }
         !self.is_removed()
     }
@@ -178,6 +178,8 @@ pub struct BackendLease {
     pub endpoint: Arc<Endpoint>,
     thread: usize,
     sender: Option<RequestSender>,
+    /// Whether the connection came from the pool, so that the backend may have closed it as idle.
+    pub is_reused: bool,
 }
 
 impl BackendLease {
@@ -201,7 +203,8 @@ impl BackendLease {
             idle.find(|(it, used)| it.sender.is_ready() && used.elapsed() < IDLE_TIMEOUT)
                 .map(|it| RequestSender::Http1(it.0))
         };
-        self.sender.is_some()
+        self.is_reused = self.sender.is_some();
+        self.is_reused
     }
 
     /// Opens a connection. `limit` applies to each of the TCP, TLS and HTTP/2 handshakes.

@@ -20,6 +20,7 @@ mod certificates;
 mod connection_counter;
 mod routing;
 
+mod balance;
 mod demand;
 mod endpoint;
 mod log;

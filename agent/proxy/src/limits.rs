@@ -29,7 +29,7 @@ pub struct Limits {
     /// request that waits for a backend is reported at this interval.
     pub slow_response_after: Duration,
     /// How long a backend gets no requests after a failed connection attempt.
-    pub ejection_time: Duration,
+    pub skip_time: Duration,
     /// How long an idle HTTP/1 connection stays open while the proxy drains.
     pub drain_idle_timeout: Duration,
     pub drain_timeout: Duration,
@@ -55,7 +55,7 @@ impl Limits {
         continue_timeout: Duration::from_secs(1),
         connect_timeout: Duration::from_secs(2),
         slow_response_after: Duration::from_secs(5),
-        ejection_time: Duration::from_secs(3),
+        skip_time: Duration::from_secs(3),
         drain_idle_timeout: Duration::from_secs(5),
         drain_timeout: Duration::from_secs(600),
         tick_interval: Duration::from_secs(1),

@@ -9,7 +9,7 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use swarm_model::{ProxyOptions, RouteRules};
+use swarm_model::{Ejection, ProxyOptions, RouteRules};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// The proxy's abstract Unix socket, in its network namespace. A new connection from root replaces the previous one.
@@ -155,6 +155,20 @@ pub struct Traffic {
     pub held: u64,
     /// The mean number of requests in flight or waiting for a backend, times 1,000. Includes open WebSockets.
     pub concurrency_millis: u64,
+    /// The attempts that got response headers without a server error. Unlike in `responses`, a stream counts when it starts.
+    #[serde(default)]
+    pub answered: u64,
+    /// The attempts that went badly and were repeated. They are not in `responses`.
+    #[serde(default)]
+    pub retried: u64,
+    /// The attempts that became late, and those that then stayed without a response: see [`swarm_model::RequestStats`].
+    #[serde(default)]
+    pub late: u64,
+    #[serde(default)]
+    pub unanswered: u64,
+    /// All current ejections, whether or not they were reported before.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ejections: Vec<Ejection>,
 }
 
 /// Writes one length-prefixed JSON message. Fails if the message exceeds the size limit.

@@ -3,10 +3,13 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::time::Instant;
 
 use http::StatusCode;
+use parking_lot::Mutex;
 use swarm_model::ProxyOptions;
 
+use crate::balance::{Balancer, Candidates, Choice, RequestClass, Visitor};
 use crate::demand::ServiceDemand;
 use crate::endpoint::{Endpoint, Transport};
 use crate::rules::Rules;
@@ -39,6 +42,7 @@ pub struct Route {
     pub spec: protocol::Route,
     /// The endpoint of each backend, in the order of `spec.backends`.
     pub endpoints: Vec<Arc<Endpoint>>,
+    pub balancer: Arc<Mutex<Balancer>>,
     pub meter: Arc<RouteMeter>,
     pub rules: Rules,
     pub transport: Arc<Transport>,
@@ -55,6 +59,8 @@ pub struct Affinity {
     pub task: Option<u64>,
     /// The hash of the client's address, if that selects the task.
     pub address_hash: Option<u64>,
+    /// Set on a sticky route.
+    pub visitor: Option<Visitor>,
 }
 
 /// Returns a hash that is the same on all nodes and in all versions: FNV-1a, mixed with the finalizer of SplitMix64.
@@ -159,50 +165,58 @@ impl Route {
         stable_hash(self.service_hash(), &backend.address.ip().octets())
     }
 
-    /// Returns the index of a usable backend: the client's own task, else one of the version (canary or stable) that its
-    /// bucket selects, else one of the other version. `avoid` is chosen only if its version has no other usable backend.
+    /// Chooses a usable backend: the client's own task, else one of the version (canary or stable) that its bucket
+    /// selects, else one of the other version. `avoid` is chosen only if its version has no other usable backend.
     pub fn choose_backend(
         &self,
         affinity: Affinity,
+        class: RequestClass,
         avoid: Option<&Arc<Endpoint>>,
         thread: usize,
-    ) -> Option<usize> {
-        let (backends, canary) = (&self.spec.backends, self.spec.canary);
+        now: Instant,
+    ) -> Option<Choice> {
+        let backends = &self.spec.backends;
         let wants_canary =
-            canary.zip(affinity.bucket).is_some_and(|(canary, bucket)| bucket < canary.percent);
-        let in_group =
-            |index: usize| canary.is_none_or(|it| (backends[index].revision == it.revision) == wants_canary);
+            self.spec.canary.zip(affinity.bucket).is_some_and(|(canary, bucket)| bucket < canary.percent);
+        let is_usable = |index: usize| self.endpoints[index].is_usable();
+        let in_group = |index: usize| self.is_canary(index) == wants_canary && is_usable(index);
         let is_other = |index: usize| avoid.is_none_or(|it| !Arc::ptr_eq(it, &self.endpoints[index]));
-        let usable = || (0..backends.len()).filter(|it| self.endpoints[*it].is_usable());
-        let choose = |eligible: &dyn Fn(usize) -> bool| match affinity.address_hash {
+        let own = affinity.task.and_then(|token| backends.iter().position(|it| self.task_token(it) == token));
+        let mut balancer = self.balancer.lock();
+        let own = own
+            .filter(|it| is_usable(*it) && is_other(*it))
+            .and_then(|it| balancer.choose_own(it, class, now));
+        let mut choose = |is_eligible: &dyn Fn(usize) -> bool| {
             // With rendezvous hashing, a change of the tasks moves only the clients that must move.
-            Some(hash) => usable()
-                .filter(|it| eligible(*it))
-                .max_by_key(|it| stable_hash(hash, &backends[*it].address.ip().octets())),
-            None => self.least_busy_of_two(thread, eligible),
+            let hashed = affinity.address_hash.and_then(|hash| {
+                let mut ranked: Vec<usize> = (0..backends.len()).filter(|it| is_eligible(*it)).collect();
+                ranked.sort_by_cached_key(|it| stable_hash(hash, &backends[*it].address.ip().octets()));
+                ranked.into_iter().rev().find_map(|it| balancer.choose_own(it, class, now))
+            });
+            let candidates =
+                Candidates { is_eligible, in_flight: &|it| self.endpoints[it].in_flight(thread) };
+            hashed.or_else(|| balancer.choose(candidates, class, now, &mut rand::rng()))
         };
-        let own =
-            affinity.task.and_then(|token| usable().find(|it| self.task_token(&backends[*it]) == token));
-        own.filter(|it| is_other(*it))
+        let mut choice = own
             .or_else(|| choose(&|it| in_group(it) && is_other(it)))
             .or_else(|| choose(&in_group))
-            .or_else(|| choose(&|_| true))
+            .or_else(|| choose(&is_usable))?;
+        choice.visitor = affinity.visitor;
+        Some(choice)
     }
 
-    /// Draws two eligible backends at random and returns the one with fewer requests in flight on this thread.
-    fn least_busy_of_two(&self, thread: usize, eligible: impl Fn(usize) -> bool) -> Option<usize> {
-        let count = self.endpoints.len();
-        let usable = |index: &usize| eligible(*index) && self.endpoints[*index].is_usable();
-        if count <= 1 {
-            return (0..count).find(usable);
-        }
-        // Counting the usable backends is linear, so it happens only if the first draw misses.
-        let draw = || {
-            Some(rand::random_range(0..count)).filter(usable).or_else(|| {
-                let choices = (0..count).filter(usable).count();
-                (0..count).filter(usable).nth(rand::random_range(0..choices.max(1)))
-            })
-        };
-        [draw(), draw()].into_iter().flatten().min_by_key(|it| self.endpoints[*it].in_flight(thread))
+    /// Whether a retry could go to a good backend of the same version (canary or stable) as the one at `index`.
+    pub fn has_alternative(&self, index: usize) -> bool {
+        let balancer = self.balancer.lock();
+        (0..self.endpoints.len()).any(|it| {
+            it != index
+                && self.is_canary(it) == self.is_canary(index)
+                && self.endpoints[it].is_usable()
+                && !balancer.is_ejected(it)
+        })
+    }
+
+    fn is_canary(&self, index: usize) -> bool {
+        self.spec.canary.is_some_and(|it| it.revision == self.spec.backends[index].revision)
     }
 }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use crate::balance::Outcome;
 use crate::protocol::{LATENCY_BOUNDS_MS, Traffic};
 use crate::shards::{Padded, shards};
 
@@ -77,6 +78,24 @@ impl RouteMeter {
         self.update(thread, revision, Instant::now(), |it| it.traffic.held += 1);
     }
 
+    /// Counts the outcome of an attempt, unless the final response will.
+    pub fn count_outcome(&self, thread: usize, revision: u64, outcome: Outcome, now: Instant) {
+        self.update(thread, revision, now, |it| match outcome {
+            Outcome::Response(_) => it.traffic.answered += 1,
+            Outcome::Late => it.traffic.late += 1,
+            Outcome::Unanswered => it.traffic.unanswered += 1,
+            Outcome::Failed | Outcome::Cancelled => {}
+        });
+    }
+
+    /// Counts a bad attempt that is repeated. Its time is no demand for the autoscaler.
+    pub fn count_retry(&self, thread: usize, revision: u64, wasted: Duration) {
+        self.update(thread, revision, Instant::now(), |it| {
+            it.traffic.retried += 1;
+            it.busy_time = it.busy_time.saturating_sub(wasted);
+        });
+    }
+
     fn update(&self, thread: usize, revision: u64, now: Instant, change: impl FnOnce(&mut RevisionCounts)) {
         let mut shard = self.shards[thread].0.lock();
         let index = shard.iter().position(|it| it.traffic.revision == revision).unwrap_or_else(|| {
@@ -105,6 +124,10 @@ impl RouteMeter {
                 sum.refused += part.refused;
                 sum.stalled += part.stalled;
                 sum.held += part.held;
+                sum.answered += part.answered;
+                sum.retried += part.retried;
+                sum.late += part.late;
+                sum.unanswered += part.unanswered;
                 sum.proxy_errors += part.proxy_errors;
                 sum.concurrency_millis += (busy.as_micros() * 1_000 / period.as_micros().max(1)) as u64;
                 counts.in_flight > 0

@@ -132,6 +132,12 @@ impl UploadProgress {
         self.state.lock().0 == UploadState::Complete
     }
 
+    /// Returns since when the upload is complete, or waits for the backend to read it.
+    pub fn awaits_backend_since(&self) -> Option<Instant> {
+        let (state, since) = *self.state.lock();
+        matches!(state, UploadState::Complete | UploadState::WaitingForBackend).then_some(since)
+    }
+
     /// Returns the response status if the client caused the upload to fail.
     pub fn failure(&self) -> Option<StatusCode> {
         match self.state.lock().0 {

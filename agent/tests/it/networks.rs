@@ -41,6 +41,7 @@ fn table() -> NetworkTable {
         backends: [address(1)].into(),
         affinity: swarm_model::SessionAffinity::None,
         replica_address: None,
+        avoided_ports: [].into(),
         extra_addresses: [].into(),
     };
     NetworkTable {

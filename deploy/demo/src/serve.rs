@@ -2,6 +2,8 @@
 //! flight and exits.
 //!
 //! For tests, `/sleep/MS` delays its response, and `FAIL_PERCENT` makes that share of requests fail, except `/health`.
+//! `DELAY_MS` delays them too. With `BAD_SLOTS=N`, both apply only if `SLOT` is at most N. `/fail` always fails, and
+//! `/stream` delays only the body.
 //! With `DATABASE=HOST:PORT`, each request resolves that name and succeeds only if a request to it does.
 //! `DATABASE_TIMEOUT` sets the timeout of that request, in seconds.
 
@@ -98,7 +100,7 @@ fn serve_connection(stream: &TcpStream) -> std::io::Result<()> {
     let mut reader = BufReader::new(stream);
     let mut writer = stream;
     loop {
-        let mut wants_close = false;
+        let (mut wants_close, mut body_bytes) = (false, 0);
         let mut head = reader.by_ref().take(MAX_HEAD_BYTES);
         let mut line = String::new();
         if head.read_line(&mut line)? == 0 {
@@ -110,19 +112,18 @@ fn serve_connection(stream: &TcpStream) -> std::io::Result<()> {
             if head.read_line(&mut line)? == 0 {
                 return Ok(());
             }
-            wants_close |= line.to_ascii_lowercase().starts_with("connection: close");
+            line.make_ascii_lowercase();
+            wants_close |= line.starts_with("connection: close");
+            body_bytes = line
+                .strip_prefix("content-length:")
+                .and_then(|it| it.trim().parse().ok())
+                .unwrap_or(body_bytes);
             if line.trim_end().is_empty() {
                 break;
             }
         }
-        if let Some(millis) = path.strip_prefix("/sleep/").and_then(|millis| millis.parse().ok()) {
-            std::thread::sleep(Duration::from_millis(millis).min(MAX_SLEEP));
-        }
-        let status = if path != "/health" && (should_fail() || is_database_down()) {
-            "500 Internal Server Error"
-        } else {
-            "200 OK"
-        };
+        std::io::copy(&mut reader.by_ref().take(body_bytes), &mut std::io::sink())?;
+        let status = if path == "/health" || do_work(&path) { "200 OK" } else { "500 Internal Server Error" };
         let close = wants_close || STOPPING.load(Ordering::Relaxed);
         let body = if path == "/health" {
             "ok\n".to_owned()
@@ -135,18 +136,40 @@ fn serve_connection(stream: &TcpStream) -> std::io::Result<()> {
             "HTTP/1.1 {status}\r\nContent-Type: text/plain\r\nContent-Length: {}\r\nConnection: {connection}\r\n\r\n{body}",
             body.len()
         );
-        writer.write_all(response.as_bytes())?;
+        let (start, rest) =
+            response.split_at(response.len() - if path == "/stream" { body.len() } else { 0 });
+        writer.write_all(start.as_bytes())?;
+        if !rest.is_empty() {
+            std::thread::sleep(Duration::from_secs(1));
+            writer.write_all(rest.as_bytes())?;
+        }
         if close {
             return Ok(());
         }
     }
 }
 
+/// Returns whether the request succeeds.
+fn do_work(path: &str) -> bool {
+    let is_bad = number_variable("BAD_SLOTS").is_none_or(|last| number_variable("SLOT") <= Some(last));
+    if path == "/fail" || is_bad && should_fail() {
+        return false;
+    }
+    let requested = path.strip_prefix("/sleep/").and_then(|millis| millis.parse().ok());
+    if let Some(millis) = requested.max(number_variable("DELAY_MS").filter(|_| is_bad)) {
+        std::thread::sleep(Duration::from_millis(millis).min(MAX_SLEEP));
+    }
+    !is_database_down()
+}
+
+fn number_variable(name: &str) -> Option<u64> {
+    std::env::var(name).ok()?.parse().ok()
+}
+
 fn is_database_down() -> bool {
     let Ok(database) = std::env::var("DATABASE") else { return false };
     let address = database.to_socket_addrs().and_then(|mut all| all.next().ok_or(ErrorKind::NotFound.into()));
-    let seconds: Option<u64> = std::env::var("DATABASE_TIMEOUT").ok().and_then(|text| text.parse().ok());
-    let request = |address: SocketAddr| match seconds {
+    let request = |address: SocketAddr| match number_variable("DATABASE_TIMEOUT") {
         Some(seconds) => crate::load::request_with_timeout(address, Duration::from_secs(seconds)),
         None => crate::load::request(address),
     };
@@ -155,8 +178,8 @@ fn is_database_down() -> bool {
 
 /// Whether this request is among the `FAIL_PERCENT` that fail. Failures are spread evenly over the requests.
 fn should_fail() -> bool {
-    let percent: usize = std::env::var("FAIL_PERCENT").ok().and_then(|text| text.parse().ok()).unwrap_or(0);
-    REQUEST_COUNT.fetch_add(1, Ordering::Relaxed) % 100 * percent % 100 < percent
+    let percent = number_variable("FAIL_PERCENT").unwrap_or(0);
+    REQUEST_COUNT.fetch_add(1, Ordering::Relaxed) as u64 % 100 * percent % 100 < percent
 }
 
 /// Returns `host=… version=… node=…`, from the host name and the service's environment variables.

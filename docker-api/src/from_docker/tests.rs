@@ -104,7 +104,8 @@ fn spec() -> v1::ServiceSpec {
         autoscale: Some(v1::Autoscale { min: 2, max: 3, cpu_nanos: 4, concurrency: 5, scale_down_after: 6 }),
         canary: Some(v1::CanaryPolicy { steps: vec![5], interval: 1, manual: true }),
         sleep: Some(v1::SleepPolicy { after_ms: 1_000, whole_stack: true }),
-        readiness: Some(v1::ReadinessPolicy { timeout: 1, skip_ports: true }), docker_as_sent: String::new(),
+        readiness: Some(v1::ReadinessPolicy { timeout: 1, skip_ports: true, ignore_requests: true }),
+        replace_outliers: Some(1), docker_as_sent: String::new(),
         task: Some(v1::TaskSpec {
             container: Some(container()), force_update: 7,
             limits: Some(v1::Limits { cpu_nanos: 1, memory_bytes: 2, pids: 3, disk_bytes: 4 }),

@@ -6,7 +6,10 @@ use super::object::Object;
 
 /// Converts a readiness policy to JSON. A `Timeout` of 0 means the default timeout.
 pub(super) fn readiness_json(policy: v1::ReadinessPolicy) -> Object {
-    Object::empty().set("Timeout", policy.timeout.saturating_mul(1_000)).set("Ports", !policy.skip_ports)
+    Object::empty()
+        .set("Timeout", policy.timeout.saturating_mul(1_000))
+        .set("Ports", !policy.skip_ports)
+        .set("Requests", !policy.ignore_requests)
 }
 
 /// Converts an autoscaling policy to JSON. A `NanoCPUs` or `Concurrency` of 0 means that the metric is unused.

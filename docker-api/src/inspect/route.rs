@@ -76,6 +76,7 @@ fn rules(rules: &v1::RouteRules) -> Object {
         .set("AddPrefix", &rules.add_prefix)
         .set("Compress", rules.compress)
         .set("Sticky", sticky)
+        .set("Retry", rules.retry)
         .set("ShareWith", &rules.share_with)
 }
 

@@ -48,6 +48,7 @@ fn service_spec_json(spec: &v1::ServiceSpec, profile: v1::PrivilegeProfile) -> O
         .set("Canary", spec.canary.as_ref().map(canary_json))
         .set("Sleep", spec.sleep.map(sleep_json))
         .set("Readiness", spec.readiness.map(readiness_json))
+        .set("ReplaceOutliers", spec.replace_outliers.map(|micros| micros.saturating_mul(1_000)))
         .set_list("DependsOn", spec.depends_on.iter().map(dependency_json))
         .set("Schedule", spec.schedule.as_ref().map(schedule_json))
         .set("OnNodeLoss", node_loss_policy_name(spec.on_node_loss()))

@@ -169,6 +169,8 @@ impl Leader {
                     self.timers.schedule_sweep(cx.now);
                 }
                 Timer::Rebalance => {
+                    let expired = self.observed.ejections.expire(&self.observed.serving, cx.now);
+                    self.ejections_changed(expired, cx);
                     self.planner.rebalance(&self.observed, store, cx.now);
                     self.timers.set(Timer::Rebalance, Some(cx.now + REBALANCE_INTERVAL));
                 }
@@ -207,6 +209,14 @@ impl Leader {
     fn arm_timers(&mut self) {
         self.timers.set(Timer::NodeLiveness, self.observed.fleet.next_deadline());
         self.dispatcher.arm_timers(&mut self.timers);
+    }
+
+    fn ejections_changed(&mut self, tasks: Vec<TaskId>, cx: &mut Context<'_>) {
+        let store = cx.store;
+        for task in tasks.into_iter().filter(|it| store.task(*it).is_some()) {
+            self.refresh_serving(task, cx);
+            cx.change_tracker.mark_changed(task);
+        }
     }
 
     /// Updates whether a task can receive traffic, and schedules the services that depend on the task's service.

@@ -5,6 +5,7 @@
 //! it, and the scheduler, admission and the views read it.
 
 pub(crate) mod autoscale_limits;
+pub(crate) mod ejections;
 mod facts;
 pub(crate) mod fleet;
 pub(crate) mod memory;
@@ -13,6 +14,7 @@ pub(crate) mod node_health;
 mod observations;
 pub(crate) mod oom_kills;
 pub(crate) mod raft_membership;
+pub(crate) mod responses;
 mod restarts;
 pub(crate) mod route_errors;
 mod serving;
@@ -47,6 +49,7 @@ pub(crate) struct ObservedState {
     pub tasks: TaskObservations,
     pub serving: ServingTasks,
     pub traffic: traffic::Traffic,
+    pub ejections: ejections::Ejections,
     pub memory: memory::ObservedMemory,
     pub autoscale_limits: autoscale_limits::AutoscaleLimits,
     pub volumes: ObservedVolumes,

@@ -12,6 +12,7 @@
 //! - `stopped` stops the tasks of a stopped or asleep service, and refills the slots of a started service;
 //! - `update` decides whether the update continues, fails or completes, and which slots it replaces next;
 //! - `canary` passes or fails canary steps by comparing the requests of both versions;
+//! - `request_check` fails any other update whose new tasks fail most requests;
 //! - `handover` keeps an old task running until its replacement's image is pulled;
 //! - `reconcile_slot` ensures one live task per slot, with delays from `restart`;
 //! - `eviction` moves slots off nodes that are drained or no longer suitable;
@@ -32,6 +33,7 @@ mod one_shot;
 mod readiness;
 mod reaper;
 mod reconcile_slot;
+mod request_check;
 mod restart;
 mod sidecars;
 mod stopped;
@@ -58,6 +60,7 @@ pub use input::{
 pub(crate) use one_shot::{TaskRun, is_rerun, may_run_to_completion, rollback_repeats_work};
 pub use plan::{ServicePlan, TaskAction};
 pub(crate) use readiness::not_ready_reason;
+pub(crate) use request_check::fails_requests;
 pub use status_reason::StatusReason;
 pub(crate) use target_spec::{
     adds_slots, changes_ports, count_completed_by_state, count_completed_slots, has_autoscaled_minimum,

@@ -13,6 +13,7 @@ mod autoscale;
 mod capacity;
 mod certificates;
 mod cluster;
+mod ejections;
 mod explain;
 mod faults;
 mod headline;
@@ -192,10 +193,11 @@ impl OverviewCache {
             largest_free_resources: largest_free_resources(&nodes),
             problems: problems.list,
             notices,
-            full_nodes: view
+            announced_notices: view
                 .store
                 .nodes()
                 .filter_map(|node| notices::nearly_full_notice(view, node, now))
+                .chain(ejections::ejection_notices(view))
                 .collect(),
             rollbacks: rollbacks::recent_rollbacks(view.store, now),
             activities,

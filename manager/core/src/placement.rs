@@ -10,7 +10,7 @@ mod trial;
 
 pub(crate) use destinations::MovePlanner;
 pub use destinations::{DrainData, DrainOutcome, RestorePlan};
-pub(crate) use movable::can_move;
+pub(crate) use movable::{can_move, replacement_obstacle};
 pub(crate) use plan_state::{AwaitedAddress, PlanState};
 pub(crate) use request::{host_ports, network_full_message, placement_request, with_group_constraints};
 pub use stack_data::StackVolumeCounts;

@@ -18,6 +18,7 @@ type Labels = [(&'static str, String); 4];
 #[derive(Debug)]
 pub struct RouteMetrics {
     requests: Vec<(Labels, RequestStats)>,
+    ejected_tasks: Vec<Labels>,
     certificate_expiries: BTreeMap<String, Timestamp>,
 }
 
@@ -37,7 +38,21 @@ impl RouteMetrics {
         let expiries = routes.iter().filter(|it| it.certificate.source.is_some()).filter_map(|it| {
             Some((it.route.host.clone(), it.certificate.record.issued.as_ref()?.valid_until))
         });
-        Self { requests: requests.collect(), certificate_expiries: expiries.collect() }
+        let ejected = traffic.iter().flat_map(|service| {
+            service.ejected.iter().map(|(slot, reason)| {
+                [
+                    ("stack", service.stack.clone()),
+                    ("service", service.service_name.clone()),
+                    ("task", format!("{}.{slot}", service.service_name)),
+                    ("reason", reason.name().to_owned()),
+                ]
+            })
+        });
+        Self {
+            requests: requests.collect(),
+            ejected_tasks: ejected.collect(),
+            certificate_expiries: expiries.collect(),
+        }
     }
 
     fn encode_responses(&self, out: &mut DescriptorEncoder) -> fmt::Result {
@@ -72,6 +87,20 @@ impl RouteMetrics {
         Ok(())
     }
 
+    fn encode_outliers(&self, out: &mut DescriptorEncoder) -> fmt::Result {
+        let help = "1 for each task that is ejected because it serves worse than the other replicas.";
+        let mut family = out.encode_descriptor("swarm_task_ejected", help, None, MetricType::Gauge)?;
+        for labels in &self.ejected_tasks {
+            family.encode_family(labels)?.encode_gauge(&1_u64)?;
+        }
+        let help = "Failed or late attempts that the proxies repeated, since this leader was elected.";
+        let mut family = out.encode_descriptor("swarm_route_retries", help, None, MetricType::Counter)?;
+        for (labels, requests) in &self.requests {
+            ConstCounter::new(requests.retried).encode(family.encode_family(labels)?)?;
+        }
+        Ok(())
+    }
+
     fn encode_certificates(&self, out: &mut DescriptorEncoder) -> fmt::Result {
         let name = "swarm_certificate_expiry_timestamp_seconds";
         let help = "Unix time at which the host's certificate expires.";
@@ -88,6 +117,7 @@ impl Collector for RouteMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
         self.encode_responses(&mut encoder)?;
         self.encode_durations(&mut encoder)?;
+        self.encode_outliers(&mut encoder)?;
         self.encode_certificates(&mut encoder)
     }
 }
@@ -110,6 +140,7 @@ mod tests {
             ..RequestStats::default()
         };
         let view = TrafficView {
+            ejected: [(2, swarm_model::EjectionReason::Slow)].into(),
             service: ServiceId::from_u128(1),
             service_name: "web".to_owned(),
             stack: "shop".to_owned(),
@@ -131,5 +162,10 @@ mod tests {
         check("swarm_route_request_duration_seconds_bucket{", r#"le="0.01""#, "} 3");
         check("swarm_route_request_duration_seconds_bucket{", r#"le="+Inf""#, "} 4");
         check("swarm_route_request_duration_seconds_sum{", "", "} 12.5");
+        check("swarm_route_retries_total{", "", "} 0");
+        assert!(
+            body.contains(r#"swarm_task_ejected{stack="shop",service="web",task="web.2",reason="slow"} 1"#),
+            "{body}"
+        );
     }
 }

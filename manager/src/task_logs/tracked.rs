@@ -194,6 +194,7 @@ mod tests {
             denied_registry: None,
             is_unstartable: false,
             ports: None,
+            failing_check: None,
             is_paused: false,
             settings_version: 0,
             restarts: None,

@@ -15,7 +15,13 @@ fn requests(successes: u64, errors: u64) -> RequestStats {
 
 fn record(store: &TrafficStore, step: u32, revisions: impl IntoIterator<Item = (u64, RequestStats)>) {
     let routes = revisions.into_iter().map(|(revision, it)| ("a.example".to_owned(), revision, it)).collect();
-    let view = TrafficView { service: web(), service_name: "web".to_owned(), stack: String::new(), routes };
+    let view = TrafficView {
+        service: web(),
+        service_name: "web".to_owned(),
+        stack: String::new(),
+        routes,
+        ejected: [].into(),
+    };
     store.0.lock().record(vec![view], Timestamp::ZERO + SAMPLE_INTERVAL * step);
 }
 

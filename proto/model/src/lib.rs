@@ -19,6 +19,7 @@ mod device;
 mod docker_api;
 mod downtime;
 mod earlier_releases;
+mod ejection;
 mod encryption;
 mod event;
 mod failure;
@@ -101,6 +102,7 @@ pub use dependency::{Dependency, DependencyCondition};
 pub use device::{MAX_DEVICE_NAME_BYTES, MAX_DEVICE_NAMES, is_device_kind, split_device_name};
 pub use docker_api::DockerApiAccess;
 pub use downtime::{Downtime, DowntimeCause, ShutdownNotice, ShutdownResponse};
+pub use ejection::{Ejection, EjectionReason};
 pub use encryption::{ClusterEncryption, EncryptionReport, EncryptionSettings, TunnelKey};
 pub use event::{ChangeRecord, Event, EventId, EventPayload, NodeRecord, ObjectKind, TaskRecord, TaskStep};
 pub use failure::FailureCause;
@@ -147,7 +149,7 @@ pub use port::{
 };
 pub use preview::{Preview, RestoredPreview};
 pub use project_record::{PathRecord, PathStorage, ProjectRecord};
-pub use readiness::{PortStatus, ReadinessPolicy, WaivablePorts};
+pub use readiness::{FailingCheck, PortStatus, ReadinessPolicy, WaivablePorts};
 pub use resources::{Limits, Resources, format_size};
 pub use route::{
     Cors, ForwardAuth, HostKeys, Hsts, HtpasswdError, MAX_HTPASSWD_BYTES, PasswordHash, ProxyOptions,

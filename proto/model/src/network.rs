@@ -1,7 +1,7 @@
 //! Overlay networks: their replicated state, and the tables that are sent to nodes with tasks on them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddrV4};
 use std::sync::Arc;
 
 use ipnet::{Ipv4Net, Ipv6Net};
@@ -193,6 +193,9 @@ pub struct NetworkService {
     /// Addresses that are reserved for the only replica but that no task has. They act as extra virtual IPs.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub extra_addresses: BTreeSet<Ipv4Addr>,
+    /// The backends' TCP ports that get new connections only as a last resort. They are too short-lived to be stored.
+    #[serde(skip)]
+    pub avoided_ports: BTreeSet<SocketAddrV4>,
 }
 
 impl NetworkService {

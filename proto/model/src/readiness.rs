@@ -17,6 +17,9 @@ pub struct ReadinessPolicy {
     pub timeout: Option<Duration>,
     /// Whether a task can become ready without listening on any port.
     pub skips_ports: bool,
+    /// Whether an update succeeds even if its new tasks fail most requests.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ignores_requests: bool,
 }
 
 impl ReadinessPolicy {
@@ -33,7 +36,8 @@ impl ReadinessPolicy {
 
 impl fmt::Display for ReadinessPolicy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "timeout={:?},ports={}", self.timeout(), !self.skips_ports)
+        write!(f, "timeout={:?},ports={}", self.timeout(), !self.skips_ports)?;
+        f.write_str(if self.ignores_requests { ",requests=false" } else { "" })
     }
 }
 
@@ -55,6 +59,14 @@ pub struct PortStatus {
     pub missing_ports: BTreeSet<u16>,
     /// The [`WaivablePorts`] that have no listener now and are waived. They are not among the missing ports.
     pub waived_ports: BTreeSet<u16>,
+}
+
+/// The ports on which a task gets no new connections, because its health check has started to fail.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FailingCheck {
+    /// The check is a command.
+    AllPorts,
+    Port(u16),
 }
 
 impl TaskStatus {

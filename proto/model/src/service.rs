@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -53,6 +54,9 @@ pub struct ServiceSpec {
     pub sleep: Option<SleepPolicy>,
     #[serde(default, skip_serializing_if = "ReadinessPolicy::is_default")]
     pub readiness: ReadinessPolicy,
+    /// A task that stays ejected for this long is replaced, if that loses no data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replace_outliers: Option<Duration>,
     /// How a Docker client spelled this spec. Only the Docker API reads it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub docker_as_sent: String,
@@ -196,6 +200,9 @@ pub struct UpdateStatus {
     /// The current canary step, or `None` after promotion. A rollback keeps the step that it interrupted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub canary: Option<CanaryStep>,
+    /// Whether the update was paused or is rolled back because its new tasks failed most requests.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub fails_requests: bool,
 }
 
 impl UpdateStatus {
@@ -215,6 +222,7 @@ impl UpdateStatus {
             from_revision,
             to_revision,
             at_once: false,
+            fails_requests: false,
             canary: None,
         }
     }

@@ -10,8 +10,8 @@ use std::time::Duration;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::{
-    DesiredState, FailureCause, HealthState, NamedResources, NetworkId, NodeId, PortSpec, PortStatus,
-    ServiceId, TaskId, TaskState, Timestamp, legacy_text,
+    DesiredState, FailingCheck, FailureCause, HealthState, NamedResources, NetworkId, NodeId, PortSpec,
+    PortStatus, ServiceId, TaskId, TaskState, Timestamp, legacy_text,
 };
 
 /// A task's replicated state: the managers' decisions and the task's outcome.
@@ -174,6 +174,8 @@ pub struct TaskStatus {
     /// The [`crate::Assignment::settings_version`] that the agent last applied. `error` is set if that failed.
     #[serde(skip)]
     pub settings_version: u64,
+    #[serde(skip)]
+    pub failing_check: Option<FailingCheck>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -206,6 +208,7 @@ impl TaskStatus {
             is_unstartable: false,
             ports: None,
             is_paused: false,
+            failing_check: None,
             settings_version: 0,
             restarts: None,
         }

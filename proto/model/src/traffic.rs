@@ -1,6 +1,6 @@
 //! The requests that the proxies count.
 
-use crate::ServiceId;
+use crate::{Ejection, ServiceId};
 
 /// One proxy's requests for one route and revision since its previous report.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -13,6 +13,8 @@ pub struct RouteTraffic {
     pub requests: RequestStats,
     /// The mean number of requests in flight, in thousandths.
     pub concurrency_millis: u64,
+    /// All of the proxy's current ejections.
+    pub ejections: Vec<Ejection>,
 }
 
 impl RouteTraffic {
@@ -34,6 +36,14 @@ pub struct RequestStats {
     pub proxy_errors: u64,
     /// The requests that waited for a backend. Each counts once per 5 s of waiting, and again if its client leaves.
     pub waiting_requests: u64,
+    /// The attempts that got response headers without a server error. A stream counts when it starts.
+    pub answered: u64,
+    /// The attempts that went badly and were repeated. They are not in `responses`.
+    pub retried: u64,
+    /// The attempts without response headers after both 250 ms and four times the route's median.
+    pub late: u64,
+    /// The late attempts that reached 5 s, or whose client gave up.
+    pub unanswered: u64,
 }
 
 impl RequestStats {
@@ -44,14 +54,22 @@ impl RequestStats {
         self.responses.into_iter().fold(0, u64::saturating_add)
     }
 
-    /// Counts responses, refused connections and stalled requests. A stalled request counts again when it ends.
+    /// Counts responses, retries, refused connections and stalled requests. A stalled request counts again when it ends.
     pub fn attempt_count(&self) -> u64 {
-        self.response_count().saturating_add(self.refused_connections).saturating_add(self.stalled_requests)
+        self.response_count()
+            .saturating_add(self.refused_connections)
+            .saturating_add(self.stalled_requests)
+            .saturating_add(self.retried)
     }
 
     /// Counts the responses with a 5xx status.
     pub fn server_errors(&self) -> u64 {
         self.responses[4]
+    }
+
+    /// Counts the 5xx responses, including those that a retry has hidden from the client.
+    pub fn failed_attempts(&self) -> u64 {
+        self.server_errors().saturating_add(self.retried)
     }
 
     /// Counts the responses with a 4xx status, and the requests whose client left before the response.
@@ -78,6 +96,10 @@ impl RequestStats {
             &mut self.stalled_requests,
             &mut self.proxy_errors,
             &mut self.waiting_requests,
+            &mut self.answered,
+            &mut self.retried,
+            &mut self.late,
+            &mut self.unanswered,
         ];
         let own = self.responses.iter_mut().chain(&mut self.latency).chain(own);
         let others = [
@@ -86,6 +108,10 @@ impl RequestStats {
             &other.stalled_requests,
             &other.proxy_errors,
             &other.waiting_requests,
+            &other.answered,
+            &other.retried,
+            &other.late,
+            &other.unanswered,
         ];
         for (sum, count) in own.zip(other.responses.iter().chain(&other.latency).chain(others)) {
             *sum = sum.saturating_add(*count);

@@ -35,7 +35,8 @@ messages! {
         backends: named("backend"),
         affinity,
         replica_address: named("address"),
-        extra_addresses: named("address");
+        extra_addresses: named("address"),
+        avoided_ports: named("backend");
         to_wire { service_id: String::new(), removed: false }
     }
 }

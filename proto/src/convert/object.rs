@@ -25,6 +25,7 @@ messages! {
         ports,
         is_paused,
         settings_version,
+        failing_check as failing_check_port,
     }
     ContainerRestarts { count, short_runs, is_waiting, last_exit_code, last_oom_killed }
 }

@@ -50,7 +50,7 @@ pub(super) fn host_ips(texts: Vec<String>) -> Result<Vec<IpAddr>, ConvertError> 
 impl From<wire::ReadinessPolicy> for model::ReadinessPolicy {
     fn from(it: wire::ReadinessPolicy) -> Self {
         let timeout = (it.timeout != 0).then(|| Duration::from_micros(it.timeout));
-        Self { timeout, skips_ports: it.skip_ports }
+        Self { timeout, skips_ports: it.skip_ports, ignores_requests: it.ignore_requests }
     }
 }
 
@@ -61,7 +61,24 @@ impl WireField<Option<wire::ReadinessPolicy>> for model::ReadinessPolicy {
     }
 
     fn to_wire(&self) -> Option<wire::ReadinessPolicy> {
-        let policy = wire::ReadinessPolicy { timeout: self.timeout.to_wire(), skip_ports: self.skips_ports };
+        let policy = wire::ReadinessPolicy {
+            timeout: self.timeout.to_wire(),
+            skip_ports: self.skips_ports,
+            ignore_requests: self.ignores_requests,
+        };
         (!self.is_default()).then_some(policy)
+    }
+}
+
+impl WireField<u32> for model::FailingCheck {
+    fn from_wire(port: u32, name: &'static str) -> Result<Self, ConvertError> {
+        Ok(if port == 0 { Self::AllPorts } else { Self::Port(u16::from_wire(port, name)?) })
+    }
+
+    fn to_wire(&self) -> u32 {
+        match self {
+            Self::AllPorts => 0,
+            Self::Port(port) => (*port).into(),
+        }
     }
 }

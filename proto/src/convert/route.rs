@@ -35,7 +35,7 @@ messages! {
     RouteRules {
         allow: named("allowed network"), basic_auth, forward_auth, rate_limit, request_headers, response_headers, hsts,
         cors, redirect, redirect_paths, redirect_status, trailing_slash, add_prefix, compress, sticky, backend_tls,
-        share_with
+        share_with, retry
     }
     ForwardAuth { service, port: named("forward auth port"), path, copy_headers }
     RateLimit { requests, period, burst }
@@ -50,12 +50,13 @@ messages! {
     }
     RoutesApplied { draining_backends as draining: draining, version }
     RouteTraffic |it| {
-        service as service_id, host, path, revision, concurrency_millis;
+        service as service_id, host, path, revision, concurrency_millis, ejections;
         from_wire { requests: read(it.clone())? }
         to_wire { ..Self::from(&it.requests) }
     }
+    Ejection { address, reason, requests, bad_requests, peer_requests, bad_peer_requests }
     RequestStats as RouteTraffic {
-        responses, latency, latency_sum_micros, proxy_errors,
+        responses, latency, latency_sum_micros, proxy_errors, answered, retried, late, unanswered,
         refused_connections as refused, stalled_requests as stalled, waiting_requests as held;
         to_wire { ..Self::default() }
     }
@@ -67,6 +68,7 @@ pairs! {
 
 enums! {
     Sticky as route_rules::Sticky: "sticky mode" { Cookie, ClientIp };
+    EjectionReason as ejection::Reason: "ejection reason" { Errors, Slow, Hung };
 }
 
 impl Entry<model::Route, Vec<model::RouteBackend>> for wire::RouteBackends {

@@ -14,7 +14,7 @@ messages! {
     ServiceSpec |it| {
         name, labels, mode: or_empty, task: task_spec(it.mode), ports, update: or_empty, rollback: rollback_policy,
         on_node_loss, follow_tag, stopped, endpoint_mode, session_affinity, depends_on: decode_dependencies, schedule, routes,
-        autoscale, canary, sleep, readiness, docker_as_sent, exposed_ports;
+        autoscale, canary, sleep, readiness, replace_outliers, docker_as_sent, exposed_ports;
         finish(validate)
     }
     TaskSpec {

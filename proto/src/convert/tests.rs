@@ -248,6 +248,7 @@ fn a_networks_delta_round_trips() {
         backends: [address(3)].into(),
         affinity: model::SessionAffinity::ClientIp,
         replica_address: Some(address(3)),
+        avoided_ports: ["10.0.0.3:80".parse().unwrap()].into(),
         extra_addresses: [address(4)].into(),
     };
     let dnsrr = model::NetworkService { address: None, backends: [].into(), ..service.clone() };

@@ -96,3 +96,12 @@ pub fn is_manual_promotion(text: &str) -> Result<bool, Error> {
 fn invalid_value_error(text: &str, advice: &str) -> Error {
     Error::new(format!("has the invalid value {text:?}")).advice(advice)
 }
+
+/// Parses the value of `--replace-outliers`: a duration, or a switch for the default.
+pub fn parse_replacement_delay(text: &str) -> Result<Option<Duration>, Error> {
+    match text {
+        "on" | "true" => Ok(Some(swarm_model::Ejection::DEFAULT_REPLACE_AFTER)),
+        "off" | "false" => Ok(None),
+        _ => duration(text).map(Some),
+    }
+}

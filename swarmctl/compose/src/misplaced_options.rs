@@ -21,6 +21,7 @@ pub const X_SWARM_OPTIONS: &[&str] = &[
     "restart_in_place",
     "docker_api",
     "docker_api_scope",
+    "replace_outliers",
 ];
 /// Option names that Compose or other tools also use, so they alone do not suggest a misplaced `x-swarm`.
 const GENERIC_OPTIONS: [&str; 3] = ["ports", "schedule", "sleep"];

@@ -281,6 +281,7 @@ pub fn plain_spec(name: &str, replicas: u32) -> ServiceSpec {
         autoscale: None,
         canary: None,
         readiness: swarm_model::ReadinessPolicy::default(),
+        replace_outliers: None,
         docker_as_sent: String::new(),
         exposed_ports: Vec::new(),
         sleep: None,
@@ -310,4 +311,16 @@ pub fn mount(kind: MountKind, target: &str) -> Mount {
 
 pub fn constraint(text: &str) -> Constraint {
     Constraint::parse(text).expect("the constraint is valid")
+}
+
+pub fn ejection(backend: &swarm_model::RouteBackend) -> swarm_model::Ejection {
+    let (address, reason) = (backend.address, swarm_model::EjectionReason::Errors);
+    swarm_model::Ejection {
+        address,
+        reason,
+        requests: 8,
+        bad_requests: 7,
+        peer_requests: 50,
+        bad_peer_requests: 0,
+    }
 }

@@ -3,7 +3,7 @@
 
 mod canary;
 mod memory;
-mod peers;
+
 mod throughput;
 mod updates;
 mod wrk;

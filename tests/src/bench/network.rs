@@ -80,6 +80,7 @@ fn measure(hosts: &DevNetwork, options: &Options) -> anyhow::Result<Report> {
         mtu: None,
         endpoints: BTreeMap::from([(CLIENT, 1), (SERVER, 2)]),
         services: BTreeMap::from([(SERVICE, [SERVER].into())]),
+        avoided_ports: [].into(),
         affinity_services: [].into(),
     };
     let mut report = Report::new(&["NETWORK", "FIGURE", "OF"]);

@@ -4,8 +4,8 @@ use clap::{Parser, Subcommand};
 use swarm_runtime::allocator::Allocator;
 use swarm_tests::bench::{
     backup, balance, build, commit, dashboard, docker_api, exec, failover, fleet, idle, ingress, logs, moves,
-    network, node_loss, overview, peer_distribution, placement, preview, ready, scheduler, secret, shop,
-    start, store, submit, undo, up, volume, wake,
+    network, node_loss, outliers, overview, peer_distribution, placement, preview, ready, scheduler, secret,
+    shop, start, store, submit, undo, up, volume, wake,
 };
 use tracing_subscriber::EnvFilter;
 
@@ -74,6 +74,8 @@ enum Benchmark {
     Idle(idle::Options),
     /// HTTPS requests per second against nginx, Caddy and Traefik; failed requests during updates and canaries (root)
     Ingress(ingress::Options),
+    /// Failed and slow requests when some replicas are bad, against HAProxy and nginx (root)
+    Outliers(outliers::Options),
     /// What the manager of a large fleet spends at rest, with a view open, and on changes in many networks
     Steady(fleet::steady::Options),
     /// `up` of many services of which nothing has changed, or of five services against Docker Compose (root)
@@ -131,6 +133,7 @@ fn main() -> anyhow::Result<()> {
         Benchmark::Balance(options) => balance::run(options)?,
         Benchmark::Idle(options) => idle::run(options)?,
         Benchmark::Ingress(options) => ingress::run(options)?,
+        Benchmark::Outliers(options) => outliers::run(options)?,
         Benchmark::Steady(options) => fleet::steady::run(options)?,
         Benchmark::Up(options) => up::run(options)?,
         Benchmark::Preview(options) => preview::run(options)?,

@@ -1,6 +1,6 @@
 //! Decisions that depend on a route's traffic: canary updates and autoscaling.
 
-use swarm_tests::e2e::{Cluster, Options, RouteClient, RouteLoad, eventually, get_path};
+use swarm_tests::e2e::{Cluster, Options, RouteClient, RouteLoad, demo_image, eventually, get_path};
 
 const METRICS_PORT: u16 = 9323;
 
@@ -119,4 +119,30 @@ fn wait_for_update(cluster: &Cluster, expected: &str) {
         "service inspect --format state={{.UpdateStatus.State}}:{{.UpdateStatus.Message}} web",
         |status| status.contains(expected),
     );
+}
+
+#[test]
+fn an_ejected_replica_is_reported_and_gets_no_connections_to_its_published_port_or_virtual_ip() {
+    let cluster = Cluster::start(1);
+    cluster.load(&demo_image("demo:1", "1"));
+    cluster.ctl_ok("network create back");
+    cluster.ctl_ok(
+        "service create --name web --replicas 3 --network back -p 8080:80 --route web.test:80,tls=off \
+         -e SLOT={{.Task.Slot}} -e BAD_SLOTS=1 -e FAIL_PERCENT=100 demo:1",
+    );
+    let mut client = RouteClient::http(cluster.address(1), "web.test");
+    client.wait("/health");
+    eventually("status names the replica", || {
+        (0..20).try_for_each(|_| client.get("/").map(drop))?;
+        let status = cluster.ctl_ok("status");
+        if status.contains("web.1 on") { Ok(()) } else { Err(status) }
+    });
+    for address in ["web:80".to_owned(), cluster.endpoint(1, 8080).to_string()] {
+        eventually("no connection reaches the replica", || {
+            client.get("/")?;
+            let counts = cluster.ctl_ok(&format!("exec web.2 /swarm-demo load {address} 1 1"));
+            if counts.contains("failed=0") { Ok(()) } else { Err(counts) }
+        });
+    }
+    cluster.finish();
 }

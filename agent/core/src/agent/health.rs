@@ -217,7 +217,11 @@ impl AgentCore {
         let message = readiness.map(|readiness| readiness.message()).filter(|it| !it.is_empty());
         let message = message.unwrap_or_else(|| entry.ports.message().to_owned());
         let ports = Some(entry.ports.status().clone());
-        if (entry.status.health, &entry.status.message, &entry.status.ports) != (health, &message, &ports) {
+        let failing_check = readiness.and_then(|readiness| readiness.failing_check());
+        let was_failing = std::mem::replace(&mut entry.status.failing_check, failing_check);
+        if (entry.status.health, &entry.status.message, &entry.status.ports, was_failing)
+            != (health, &message, &ports, failing_check)
+        {
             (entry.status.health, entry.status.message, entry.status.ports) = (health, message, ports);
             self.queue_status(task);
         }

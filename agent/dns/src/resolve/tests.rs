@@ -19,6 +19,7 @@ fn service(
         backends,
         affinity: swarm_model::SessionAffinity::None,
         replica_address: None,
+        avoided_ports: [].into(),
         extra_addresses: [].into(),
     }
 }

@@ -1,14 +1,14 @@
 //! Balances connections to service addresses over their backends, inside each client task's namespace.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddrV4};
 
 use ipnet::{Ipv4Net, Ipv6Net};
 use swarm_model::{MAX_BACKENDS, Protocol};
 
 use super::balancer_rules::{
-    self, BACKENDS_MAP, CONNECTIONS_SET, IPV6_SUBNETS, REFUSED_SET, SERVED_KEYS, SERVED_MAP, SERVICES_SET,
-    UDP_SERVICES,
+    self, BACKENDS_MAP, CONNECTIONS_SET, IPV6_SUBNETS, PORT_BACKENDS_MAP, REFUSED_SET, SERVED_KEYS,
+    SERVED_MAP, SERVICES_SET, UDP_SERVICES,
 };
 use crate::backend_slots;
 use crate::conntrack;
@@ -19,6 +19,8 @@ use crate::nft::{Element, SetChanges, Table, Transaction, read};
 
 pub type ServiceBackends = BTreeMap<Ipv4Addr, BTreeSet<Ipv4Addr>>;
 
+/// The backends of the TCP ports that do not use all backends of their service address.
+pub type PortBackends = BTreeMap<SocketAddrV4, Vec<Ipv4Addr>>;
 /// The new backends of each changed service address, or `None` for a removed service.
 pub type ServiceChanges<'a> = BTreeMap<Ipv4Addr, Option<&'a BTreeSet<Ipv4Addr>>>;
 
@@ -31,6 +33,7 @@ pub struct Balancer {
     balancer_chain_sizes: BTreeSet<usize>,
     /// The backends of each service address, in the order of their indexes in the nftables map.
     services: BTreeMap<Ipv4Addr, Vec<Ipv4Addr>>,
+    ports: PortBackends,
     /// The IPv6 subnets of the task's networks, as elements of [`IPV6_SUBNETS`].
     ipv6_subnets: BTreeSet<Element>,
     /// Whether the kernel's table may differ from this struct.
@@ -45,8 +48,15 @@ impl Balancer {
         let ipv6_subnets = read::elements(&mut netfilter_socket, table.family, &table.name, IPV6_SUBNETS)?;
         let udp_services = read::elements(&mut netfilter_socket, table.family, &table.name, UDP_SERVICES)?;
         let (balancer_chain_sizes, ipv6_subnets) = (BTreeSet::new(), ipv6_subnets.into_iter().collect());
-        let mut balancer =
-            Self { netfilter_socket, table, balancer_chain_sizes, services, ipv6_subnets, stale: true };
+        let mut balancer = Self {
+            netfilter_socket,
+            table,
+            balancer_chain_sizes,
+            services,
+            ports: PortBackends::new(),
+            ipv6_subnets,
+            stale: true,
+        };
         balancer.load(udp_services.iter().filter_map(|element| decode_address(&element.key)).collect())?;
         Ok(balancer)
     }
@@ -72,6 +82,14 @@ impl Balancer {
         let mut services: ServiceChanges<'_> = others.map(|(&address, _)| (address, None)).collect();
         services.extend(wanted.iter().map(|(&address, backends)| (address, Some(backends))));
         self.apply(&services).map(drop)
+    }
+
+    pub fn replace_ports(&mut self, subnet: Ipv4Net, wanted: PortBackends) -> Result<(), NetlinkError> {
+        let before: PortBackends = self.ports.extract_if(.., |it, _| subnet.contains(it.ip())).collect();
+        let mut changes = SetChanges::default();
+        record_port_changes(&mut changes, &before, &wanted);
+        self.ports.extend(wanted);
+        if changes.is_empty() { Ok(()) } else { self.commit(&changes) }
     }
 
     /// Removes the services outside `subnets`.
@@ -208,6 +226,7 @@ impl Balancer {
         for (&address, backends) in &self.services {
             record_service_change(&mut changes, address, None, Some(backends));
         }
+        record_port_changes(&mut changes, &PortBackends::new(), &self.ports);
         changes.add.insert(IPV6_SUBNETS, self.ipv6_subnets.iter().cloned().collect());
         changes.add.insert(UDP_SERVICES, udp_services.into_iter().map(address_element).collect());
         let mut transaction = Transaction::new();
@@ -260,6 +279,22 @@ fn record_service_change(
     let key = |list| served(list).map(|_| address_element(address));
     changes.replace(SERVED_KEYS, key(before), key(after));
     changes.backend_counts.extend(Some(after.len()).filter(|&count| count > 0));
+}
+
+fn record_port_changes(changes: &mut SetChanges, before: &PortBackends, after: &PortBackends) {
+    for port in before.keys().chain(after.keys()).collect::<BTreeSet<_>>() {
+        let element = |ports: &PortBackends, slot: u32| {
+            let key = concatenate(&[&port.ip().octets(), &port.port().to_be_bytes(), &slot.to_ne_bytes()]);
+            Some(Element {
+                key,
+                value: ElementValue::Bytes(ports.get(port)?.get(slot as usize)?.octets().to_vec()),
+            })
+        };
+        let slots = (0..).map(|slot| (element(before, slot), element(after, slot)));
+        for (old, new) in slots.take_while(|it| *it != (None, None)) {
+            changes.replace(PORT_BACKENDS_MAP, old, new);
+        }
+    }
 }
 
 fn address_element(address: Ipv4Addr) -> Element {

@@ -21,6 +21,10 @@ pub const SERVED_MAP: &str = "served";
 pub const SERVED_KEYS: &str = "served_keys";
 /// Maps a service address and a backend index to that backend's address.
 pub const BACKENDS_MAP: &str = "backends";
+/// Like [`BACKENDS_MAP`], for the TCP ports that avoid some backends.
+pub const PORT_BACKENDS_MAP: &str = "port_backends";
+/// Such a port has fewer backends than its chain draws from. After this many misses, it uses its first backend.
+const PORT_DRAWS: usize = 3;
 /// The set of all service addresses. No interface has them, so untranslated packets to them are rejected.
 pub const SERVICES_SET: &str = "services";
 
@@ -40,7 +44,7 @@ const NAME_SERVER: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 11)
 pub const DNS_LISTEN_ADDRESS: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 11), 15353);
 
 pub fn balancer_table() -> Table {
-    use Field::{Index, Ipv4, Ipv6};
+    use Field::{Index, Ipv4, Ipv6, Port};
     let set = |name, key, value| Set { name, key, value };
     let name_server = || rule().destination(Ipv4Net::from(*NAME_SERVER.ip()));
     let redirect_dns = [
@@ -70,6 +74,7 @@ pub fn balancer_table() -> Table {
             set(SERVED_MAP, &[Ipv4], SetValue::Verdict),
             set(SERVED_KEYS, &[Ipv4], SetValue::None),
             set(BACKENDS_MAP, &[Ipv4, Index], SetValue::Fields(&[Ipv4])),
+            set(PORT_BACKENDS_MAP, &[Ipv4, Port, Index], SetValue::Fields(&[Ipv4])),
             set(SERVICES_SET, &[Ipv4], SetValue::None),
             set(UDP_SERVICES, &[Ipv4], SetValue::Dynamic),
             set(CONNECTIONS_SET, &[Ipv4], SetValue::Dynamic),
@@ -99,12 +104,16 @@ pub fn balancer_chain_name(count: usize) -> String {
 /// Builds the chain that picks one of `count` backends of the packet's destination service.
 pub fn balancer_chain(count: usize) -> Chain {
     let modulus = u32::try_from(count).expect("a service has fewer than 2^32 backends");
-    let rules = [
-        rule().count_destination(CONNECTIONS_SET),
+    let draws = std::iter::repeat_n(SlotChoice::Random(modulus), if count > 2 { PORT_DRAWS } else { 0 });
+    let by_port = draws
+        .chain([SlotChoice::Zero])
+        .map(|slot| rule().tcp().dnat_by_destination_port(slot, PORT_BACKENDS_MAP));
+    let by_address = [
         rule().dnat_by_destination(SlotChoice::Random(modulus), BACKENDS_MAP),
         // Fall back to the first backend if the picked one was just removed from the map.
         rule().dnat_by_destination(SlotChoice::Zero, BACKENDS_MAP),
         rule().drop(),
     ];
+    let rules = [rule().count_destination(CONNECTIONS_SET)].into_iter().chain(by_port).chain(by_address);
     Chain::regular(balancer_chain_name(count), rules)
 }

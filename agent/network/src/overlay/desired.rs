@@ -1,12 +1,12 @@
 //! The desired state of an overlay network, and the service changes between two such states.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddrV4};
 
 use ipnet::{Ipv4Net, Ipv6Net};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::balancer::{ServiceBackends, ServiceChanges};
+use super::balancer::{PortBackends, ServiceBackends, ServiceChanges};
 use crate::backend_slots;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,6 +24,8 @@ pub struct Overlay {
     pub services: BTreeMap<Ipv4Addr, BTreeSet<Ipv4Addr>>,
     /// The service addresses with session affinity: a client task keeps its backend while that backend exists.
     pub affinity_services: BTreeSet<Ipv4Addr>,
+    /// The backends' TCP ports that get new connections only if their service has no other backend.
+    pub avoided_ports: BTreeSet<SocketAddrV4>,
 }
 
 impl Overlay {
@@ -37,7 +39,13 @@ impl Overlay {
             };
         }
         let endpoints = if copy_endpoints { after.endpoints.clone() } else { self.endpoints };
-        Self { endpoints, services, affinity_services: after.affinity_services.clone(), ..*after }
+        Self {
+            endpoints,
+            services,
+            affinity_services: after.affinity_services.clone(),
+            avoided_ports: after.avoided_ports.clone(),
+            ..*after
+        }
     }
 }
 
@@ -60,11 +68,35 @@ pub(super) fn affinity_backends(
     overlay: &Overlay,
     services: &ServiceChanges<'_>,
 ) -> ServiceBackends {
-    let client = xxh3_64(client.as_bytes());
-    let number = |backend: Ipv4Addr| u64::from(backend.to_bits());
     let pick_backend = |address: &Ipv4Addr| {
         let backends: Vec<Ipv4Addr> = (*services.get(address)?)?.iter().copied().collect();
-        Some((*address, backend_slots::choose_backend(client, &backends, number).into_iter().collect()))
+        Some((*address, own_backend(client, &backends).into_iter().collect()))
     };
     overlay.affinity_services.iter().filter_map(pick_backend).collect()
+}
+
+fn own_backend(client: &str, backends: &[Ipv4Addr]) -> Option<Ipv4Addr> {
+    backend_slots::choose_backend(xxh3_64(client.as_bytes()), backends, |backend: Ipv4Addr| {
+        u64::from(backend.to_bits())
+    })
+}
+
+/// Returns the remaining backends of each service port that has avoided ones, as `client` must use them.
+pub(super) fn port_backends(client: &str, overlay: &Overlay) -> PortBackends {
+    let mut ports = PortBackends::new();
+    for avoided in &overlay.avoided_ports {
+        for (service, all) in overlay.services.iter().filter(|(_, all)| all.contains(avoided.ip())) {
+            ports.entry(SocketAddrV4::new(*service, avoided.port())).or_insert_with(|| {
+                let is_preferred =
+                    |it: &Ipv4Addr| !overlay.avoided_ports.contains(&SocketAddrV4::new(*it, avoided.port()));
+                let preferred: Vec<Ipv4Addr> = all.iter().copied().filter(is_preferred).collect();
+                if overlay.affinity_services.contains(service) {
+                    own_backend(client, &preferred).into_iter().collect()
+                } else {
+                    preferred
+                }
+            });
+        }
+    }
+    ports
 }

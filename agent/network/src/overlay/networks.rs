@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
 
-use super::desired::{Overlay, affinity_backends, changed_services};
+use super::desired::{Overlay, affinity_backends, changed_services, port_backends};
 use super::member::{FlowCleanup, OverlayMember, RemovedMember};
 use super::primary::{PrimaryNetwork, Uplink};
 use super::segment::OverlaySegment;
@@ -139,7 +139,8 @@ impl Overlays {
             let was_current = !member.balancer.is_stale();
             let chosen = affinity_backends(task, overlay, &services);
             let own = chosen.iter().map(|(address, backends)| (*address, Some(backends)));
-            match member.balancer.apply(&services.clone().into_iter().chain(own).collect()) {
+            let ports = member.balancer.replace_ports(overlay.subnet, port_backends(task, overlay));
+            match ports.and(member.balancer.apply(&services.clone().into_iter().chain(own).collect())) {
                 Ok(dropped) => removed.extend(dropped),
                 // The task may have locked its tables. That harms only itself and must not block other tasks' updates.
                 Err(error) if was_current => {
@@ -191,6 +192,7 @@ impl Overlays {
         let Some(overlay) = &segment.overlay else { return Err(unknown) };
         let (subnet, ipv6_subnet, mut services) =
             (overlay.subnet, overlay.ipv6_subnet, overlay.services.clone());
+        let ports = port_backends(task, overlay);
         services.extend(affinity_backends(task, overlay, &changed_services(None, overlay)));
         let member =
             self.members.get_mut(task).ok_or_else(|| TaskError::NotAttached { name: task.to_owned() })?;
@@ -201,6 +203,7 @@ impl Overlays {
             member.balancer.add_ipv6(subnet)?;
         }
         member.balancer.replace_services(subnet, &services)?;
+        member.balancer.replace_ports(subnet, ports)?;
         segment.netns.try_clone().map_err(OverlayError::Namespace)
     }
 

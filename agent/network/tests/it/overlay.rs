@@ -37,6 +37,7 @@ pub fn empty_overlay() -> Overlay {
         mtu: None,
         endpoints: BTreeMap::new(),
         services: BTreeMap::new(),
+        avoided_ports: [].into(),
         affinity_services: BTreeSet::new(),
     }
 }
@@ -386,6 +387,34 @@ fn a_restart_of_the_daemon_disturbs_no_network() {
             "1.2",
             "who sent before moves on"
         );
+    });
+}
+
+#[test]
+fn an_avoided_port_gets_no_new_tcp_connections_unless_it_is_the_last() {
+    with_network(1, |world, net| {
+        let tasks = [0, 1, 2].map(|number| net.start_task(world, 1, number));
+        let servers =
+            |client: &Task, request| count_by_server(client, 60, request).into_keys().collect::<Vec<_>>();
+        net.set_backends(world, &[0]);
+        let mut open = tasks[1].within(|| Connection::open(task_endpoint(SERVICE), TEST_TIMEOUT)).unwrap();
+        net.overlay.avoided_ports =
+            [task_endpoint(address(0)), SocketAddrV4::new(address(1), TASK_PORT + 1)].into();
+        net.set_backends(world, &[0, 1, 2]);
+        let newcomer = net.start_task(world, 1, 3);
+        for client in [&tasks[1], &newcomer] {
+            assert_eq!(servers(client, tcp_request), ["1.1", "1.2"]);
+            assert_eq!(servers(client, udp_request).len(), 3);
+        }
+        open.echo("still open").unwrap();
+        net.overlay.affinity_services.insert(SERVICE);
+        for (backends, expected) in [(&[0, 2][..], "1.2"), (&[0], "1.0")] {
+            net.set_backends(world, backends);
+            tasks.iter().for_each(|client| assert_eq!(servers(client, tcp_request), [expected]));
+        }
+        (net.overlay.avoided_ports, net.overlay.affinity_services) = Default::default();
+        net.set_backends(world, &[0, 1, 2]);
+        assert_eq!(servers(&newcomer, tcp_request).len(), 3);
     });
 }
 

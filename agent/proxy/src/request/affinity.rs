@@ -7,6 +7,7 @@ use swarm_model::Sticky;
 use super::caching::RequestKind;
 use super::record::RequestRecord;
 use super::response::ResponseEdits;
+use crate::balance::Visitor;
 use crate::origin::{Origin, Scheme};
 use crate::routing::{Affinity, Route, stable_hash};
 
@@ -16,6 +17,14 @@ const CANARY_BUCKETS: u8 = 100;
 /// Reads the client's affinity. If the client has no canary bucket yet, draws one and adds its cookie to `edits`.
 pub fn read<B>(request: &Request<B>, route: &Route, origin: &Origin, edits: &mut ResponseEdits) -> Affinity {
     let (mut affinity, headers) = (Affinity::default(), request.headers());
+    affinity.visitor = route.rules.spec.sticky.map(|_| Visitor {
+        client: stable_hash(0, origin.network().to_string().as_bytes()),
+        url: request
+            .uri()
+            .path_and_query()
+            .filter(|_| request.method().is_safe())
+            .map(|it| stable_hash(0, it.as_str().as_bytes())),
+    });
     match route.rules.spec.sticky {
         None => {}
         Some(Sticky::Cookie) => {
@@ -24,9 +33,9 @@ pub fn read<B>(request: &Request<B>, route: &Route, origin: &Origin, edits: &mut
             edits.request_kind = Some(RequestKind::classify(request));
         }
         Some(Sticky::ClientIp) => {
-            let hash = stable_hash(0, origin.network().to_string().as_bytes());
-            let bucket = u8::try_from(hash % u64::from(CANARY_BUCKETS)).ok();
-            return Affinity { bucket, task: None, address_hash: Some(hash) };
+            let address_hash = affinity.visitor.map(|it| it.client);
+            let bucket = address_hash.and_then(|it| u8::try_from(it % u64::from(CANARY_BUCKETS)).ok());
+            return Affinity { bucket, address_hash, ..affinity };
         }
     }
     if route.spec.canary.is_some_and(|it| it.percent > 0) {

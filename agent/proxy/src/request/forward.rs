@@ -7,15 +7,17 @@ use std::time::{Duration, Instant};
 
 use http::header::{CONTENT_LENGTH, HOST, TRANSFER_ENCODING};
 use http::uri::{PathAndQuery, Scheme};
-use http::{HeaderValue, Request, Response, StatusCode, Uri, Version};
+use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
 use hyper::body::{Body, Incoming};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
+use super::attempt::Attempt;
 use super::headers::remove_hop_by_hop;
-use super::record::RequestRecord;
+use super::record::{RequestRecord, has_grpc_error};
 use super::response::LocalAnswer;
 use super::wake;
+use crate::balance::RequestClass;
 use crate::client::Client;
 use crate::endpoint::{BackendLease, Endpoint};
 use crate::interim::InterimSender;
@@ -25,7 +27,7 @@ use crate::upload::{Upload, UploadProgress};
 /// The maximum number of times that a request is sent. Failed connection attempts do not count.
 const MAX_SEND_ATTEMPTS: u32 = 3;
 /// How often a waiting request checks whether a backend that was excluded after a failure is usable again.
-const EJECTION_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const SKIP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub struct ForwardTarget {
     pub authority: HeaderValue,
@@ -42,51 +44,73 @@ pub async fn forward(
     record: &mut RequestRecord,
 ) -> Result<Response<Incoming>, LocalAnswer> {
     let replayable = request.method().is_idempotent() && request.body().is_end_stream();
+    let is_repeatable = replayable && matches!(*request.method(), Method::GET | Method::HEAD);
+    let mut class = if is_repeatable { RequestClass::Repeatable } else { RequestClass::Unrepeatable };
     let mut failed = None;
-    for attempt in 0..MAX_SEND_ATTEMPTS {
-        let mut lease = acquire_backend(&mut route, target.affinity, failed.as_ref(), record).await?;
+    for number in 0..MAX_SEND_ATTEMPTS {
+        let (mut lease, mut attempt) =
+            acquire_backend(&mut route, target.affinity, class, failed.as_ref(), record).await?;
+        let class = std::mem::replace(&mut class, RequestClass::Retry);
         record.awaits_backend = false;
         set_request_target(&mut request, target, &route).ok_or(StatusCode::BAD_REQUEST)?;
         let copy = replayable.then(|| copy_head(&request));
         relay_interim_responses(&mut request, target);
-        let limit = Duration::from_millis(route.spec.timeout_ms);
-        let stall = record.client.shared.limits.stall_timeout;
-        let sent = {
-            let turn = record.turn.take();
-            let response =
-                pin!(await_with_timeout(lease.send(request), limit, stall, record.upload.as_deref()));
-            await_counting_stall(response, turn, &route, &record.client, record.revision()).await?
-        };
+        let sent = await_response(pin!(lease.send(request)), &mut attempt, class, &route, record).await?;
         let mut error = match sent {
-            Ok(response) => {
-                record.backend_lease = Some(lease);
+            Some(Ok(response)) if is_final(&response, &mut attempt, class, &route) => {
+                (record.backend_lease, record.attempt) = (Some(lease), Some(attempt));
                 return Ok(response);
             }
-            Err(error) => error,
+            Some(Ok(_)) | None => {
+                (request, failed) = (copy.ok_or(StatusCode::BAD_GATEWAY)?, Some(lease.endpoint.clone()));
+                continue;
+            }
+            Some(Err(error)) => error,
         };
         if let Some(status) = record.upload.as_ref().and_then(|it| it.failure()) {
             return Err(status.into());
         }
-        let Some(retry) = error.take_message().or(copy) else {
+        let Some(retry) = error.take_message().or(copy).filter(|_| number + 1 < MAX_SEND_ATTEMPTS) else {
             let (address, error) = (lease.endpoint.address, error.into_error());
             record.client.shared.log.warn(format_args!("a request to {address} failed: {error}"));
+            attempt.record_failure();
             break;
         };
+        if !lease.is_reused {
+            attempt.record_failure();
+            attempt.count_retry();
+        }
         request = retry;
         // The task may only have closed an idle connection, which must not end a sticky session.
         let is_sticky = target.affinity.task.is_some() || target.affinity.address_hash.is_some();
-        failed = (attempt > 0 || !is_sticky).then(|| lease.endpoint.clone());
+        failed = (number > 0 || !is_sticky).then(|| lease.endpoint.clone());
     }
     Err(StatusCode::BAD_GATEWAY.into())
+}
+
+/// Records a response, and returns whether the client gets it. If not, the request is repeated.
+fn is_final(
+    response: &Response<Incoming>,
+    attempt: &mut Attempt,
+    class: RequestClass,
+    route: &Route,
+) -> bool {
+    if !response.status().is_server_error() && !has_grpc_error(response.headers()) {
+        attempt.record_response();
+        return true;
+    }
+    attempt.record_failure();
+    !attempt.try_retry(class, route.rules.spec.retry && matches!(response.status().as_u16(), 500 | 502 | 503))
 }
 
 /// Chooses a backend and connects to it. `route` is replaced if the routing table changes meanwhile.
 async fn acquire_backend(
     route: &mut Arc<Route>,
     affinity: Affinity,
+    class: RequestClass,
     avoid: Option<&Arc<Endpoint>>,
     record: &mut RequestRecord,
-) -> Result<BackendLease, LocalAnswer> {
+) -> Result<(BackendLease, Attempt), LocalAnswer> {
     let client = record.client.clone();
     let (shared, thread) = (&client.shared, client.thread_index);
     let (mut held, mut waiting_since) = (None, None);
@@ -98,19 +122,21 @@ async fn acquire_backend(
         {
             return Ok(lease);
         }
-        if let Some(index) = route.choose_backend(affinity, avoid, thread)
-            && let Some(mut lease) = route.endpoints[index].lease(thread)
+        let now = Instant::now();
+        if let Some(choice) = route.choose_backend(affinity, class, avoid, thread, now)
+            && let mut attempt = Attempt::new(route.clone(), choice, thread, now)
+            && let Some(mut lease) = route.endpoints[choice.index].lease(thread)
         {
-            record.set_backend(Some(route.spec.backends[index]));
+            record.set_backend(Some(route.spec.backends[choice.index]));
             if lease.reuse_connection(&route.transport) {
-                return Ok(lease);
+                return Ok((lease, attempt));
             }
-            let Err(error) = Box::pin(lease.connect(&route.transport, shared.limits.connect_timeout)).await
-            else {
-                return Ok(lease);
+            let connecting = lease.connect(&route.transport, shared.limits.connect_timeout);
+            let Err(error) = Box::pin(await_connection(connecting, &mut attempt)).await else {
+                return Ok((lease, attempt));
             };
             shared.log.warn(format_args!("cannot connect to {}: {error}", lease.endpoint.address));
-            lease.endpoint.eject(shared.limits.ejection_time);
+            lease.endpoint.skip_for(shared.limits.skip_time);
             // Count the failure, because the fallback to the other revision would hide a canary that does not listen.
             // Other errors come from the network and are not the revision's fault.
             if route.spec.canary.is_some() && error.kind() == io::ErrorKind::ConnectionRefused {
@@ -142,8 +168,7 @@ async fn acquire_backend(
         if record.backend.is_none() {
             record.set_backend(None);
         }
-        let delay =
-            if route.endpoints.is_empty() { remaining } else { remaining.min(EJECTION_POLL_INTERVAL) };
+        let delay = if route.endpoints.is_empty() { remaining } else { remaining.min(SKIP_POLL_INTERVAL) };
         let _ = timeout(delay.min(next_count.saturating_sub(waited)), changed).await;
     }
 }
@@ -191,6 +216,46 @@ fn copy_head(request: &Request<Upload>) -> Request<Upload> {
     *copy.method_mut() = request.method().clone();
     *copy.headers_mut() = request.headers().clone();
     copy
+}
+
+/// Awaits a connection. A late trial gives up, because nothing was sent yet and another backend can take any request.
+async fn await_connection(
+    connecting: impl Future<Output = io::Result<()>>,
+    attempt: &mut Attempt,
+) -> io::Result<()> {
+    let mut connecting = pin!(connecting);
+    let connected = match attempt.until_late(connecting.as_mut(), None).await {
+        Some(connected) => connected,
+        None if attempt.try_retry(RequestClass::Repeatable, false) => Err(io::ErrorKind::TimedOut.into()),
+        None => connecting.await,
+    };
+    connected.inspect_err(|_| attempt.record_failure())
+}
+
+/// Awaits the response headers. Returns `None` for a late trial that must be repeated.
+async fn await_response<F: Future>(
+    mut response: Pin<&mut F>,
+    attempt: &mut Attempt,
+    class: RequestClass,
+    route: &Route,
+    record: &mut RequestRecord,
+) -> Result<Option<F::Output>, StatusCode> {
+    let (turn, upload, limits) = (record.turn.take(), record.upload.as_deref(), &record.client.shared.limits);
+    let limit = Duration::from_millis(route.spec.timeout_ms);
+    let timed = pin!(await_with_timeout(response.as_mut(), limit, limits.stall_timeout, upload));
+    let mut timed = pin!(await_counting_stall(timed, turn, route, &record.client, record.revision()));
+    let result = match attempt.until_late(timed.as_mut(), upload).await {
+        Some(result) => result,
+        None if attempt.try_retry(class, false) => return Ok(None),
+        None => match attempt.until_unanswered(timed.as_mut(), limits.slow_response_after, upload).await {
+            Some(result) => result,
+            None => timed.await,
+        },
+    };
+    if result.as_ref().is_err_and(StatusCode::is_server_error) {
+        attempt.record_failure();
+    }
+    result.map(Some)
 }
 
 /// Awaits `response`, and ends the request's `turn`. On a route with a canary, counts the response as stalled once it

@@ -12,6 +12,7 @@ mod forward;
 mod headers;
 mod wake;
 
+mod attempt;
 mod compression;
 mod download;
 mod record;

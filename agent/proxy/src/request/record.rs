@@ -13,6 +13,7 @@ use hyper::upgrade::OnUpgrade;
 use serde::Serialize;
 use tokio::sync::OwnedSemaphorePermit;
 
+use super::attempt::Attempt;
 use super::headers;
 use crate::client::Client;
 use crate::demand::OpenRequest;
@@ -43,6 +44,8 @@ pub struct RequestRecord {
     pub backend: Option<Backend>,
     pub permit: Option<Permit>,
     pub backend_lease: Option<BackendLease>,
+    /// The attempt whose response is passed on. Its body may still fail.
+    pub attempt: Option<Attempt>,
     /// Keeps a service that can sleep awake, until the response or the upgraded connection ends.
     pub open_request: Option<OpenRequest>,
     /// The request's turn at a service that has just woken.
@@ -113,6 +116,7 @@ impl RequestRecord {
             backend: None,
             permit: None,
             backend_lease: None,
+            attempt: None,
             open_request: None,
             turn: None,
             upload: None,
@@ -181,8 +185,7 @@ impl RequestRecord {
     }
 
     fn check_grpc(&mut self, headers: &HeaderMap) {
-        self.backend_failed |=
-            headers.get(&GRPC_STATUS).is_some_and(|it| GRPC_SERVER_ERRORS.iter().any(|code| it == code));
+        self.backend_failed |= has_grpc_error(headers);
     }
 
     pub fn revision(&self) -> u64 {
@@ -216,10 +219,17 @@ impl RequestRecord {
     }
 }
 
+pub fn has_grpc_error(headers: &HeaderMap) -> bool {
+    headers.get(&GRPC_STATUS).is_some_and(|it| GRPC_SERVER_ERRORS.iter().any(|code| it == code))
+}
+
 impl Drop for RequestRecord {
     fn drop(&mut self) {
         let (now, thread) = (Instant::now(), self.client.thread_index);
         let duration = now - self.started_at;
+        if let Some(attempt) = self.attempt.as_mut().filter(|_| self.backend_failed) {
+            attempt.record_failure();
+        }
         if let Some(route) = &self.route {
             let status = if self.backend_failed { SERVER_ERROR } else { self.status };
             let latency = self.latency.unwrap_or(duration);

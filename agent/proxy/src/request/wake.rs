@@ -9,8 +9,10 @@ use std::time::{Duration, Instant};
 use http::StatusCode;
 use tokio::time::{sleep, timeout};
 
+use super::attempt::Attempt;
 use super::record::RequestRecord;
 use super::response::LocalAnswer;
+use crate::balance::RequestClass;
 use crate::endpoint::BackendLease;
 use crate::routing::{Affinity, Route};
 
@@ -34,7 +36,7 @@ pub async fn connect(
     route: &mut Arc<Route>,
     affinity: Affinity,
     record: &mut RequestRecord,
-) -> Result<Option<BackendLease>, LocalAnswer> {
+) -> Result<Option<(BackendLease, Attempt)>, LocalAnswer> {
     let limits = record.client.shared.limits;
     let permit = route.meter.waiting_quota.acquire(limits.requests_per_route);
     let _permit = permit.ok_or(LocalAnswer::NotAwake("too many requests are waiting for it"))?;
@@ -47,7 +49,7 @@ async fn connect_in_turn(
     route: &mut Arc<Route>,
     affinity: Affinity,
     record: &mut RequestRecord,
-) -> Result<Option<BackendLease>, LocalAnswer> {
+) -> Result<Option<(BackendLease, Attempt)>, LocalAnswer> {
     let client = record.client.clone();
     let (shared, thread) = (&client.shared, client.thread_index);
     let (mut turn, mut failed, mut failing_since) = (None, None, None);
@@ -72,19 +74,20 @@ async fn connect_in_turn(
             turn = Some(demand.take_turn().await);
             continue;
         };
-        if let Some(index) = route.choose_backend(affinity, failed.as_ref(), thread)
-            && let Some(mut lease) = route.endpoints[index].lease(thread)
+        if let Some(choice) =
+            route.choose_backend(affinity, RequestClass::Retry, failed.as_ref(), thread, Instant::now())
+            && let Some(mut lease) = route.endpoints[choice.index].lease(thread)
         {
-            record.set_backend(Some(route.spec.backends[index]));
+            record.set_backend(Some(route.spec.backends[choice.index]));
             let limit = connect_timeout.min(shared.limits.connect_timeout);
             if lease.reuse_connection(&route.transport)
                 || lease.connect(&route.transport, limit).await.is_ok()
             {
                 demand.record_connection();
                 record.turn = Some(own_turn);
-                return Ok(Some(lease));
+                return Ok(Some((lease, Attempt::new(route.clone(), choice, thread, Instant::now()))));
             }
-            // The backend is not ejected, because it may be about to listen.
+            // The backend is not skipped, because it may be about to listen.
             (failed, connect_timeout) = (Some(lease.endpoint.clone()), limit * 2);
         }
         // Unlike a wake, a backend that accepts no connections is a fault that `status` must show.

@@ -35,7 +35,7 @@ async fn a_request_is_held_until_a_table_adds_a_backend() {
 }
 
 #[tokio::test]
-async fn a_refusing_backend_is_ejected_and_holding_is_bounded() {
+async fn a_refusing_backend_is_skipped_and_holding_is_bounded() {
     let (_socket, refusing) = refusing_backend(7);
     let routes = vec![
         route("a", "/", &[refusing, echo_backend(1).await]),
@@ -43,7 +43,7 @@ async fn a_refusing_backend_is_ejected_and_holding_is_bounded() {
         route("c", "/", &[]),
     ];
     let mut proxy = TestProxy::start(
-        Limits { backend_wait_timeout: SHORT_TIMEOUT, ejection_time: SHORT_TIMEOUT / 4, ..TEST_LIMITS },
+        Limits { backend_wait_timeout: SHORT_TIMEOUT, skip_time: SHORT_TIMEOUT / 4, ..TEST_LIMITS },
         routes,
     )
     .await;

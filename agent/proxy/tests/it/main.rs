@@ -1,6 +1,7 @@
 //! Runs the proxy in this process, with clients and backends on loopback sockets.
 #![allow(clippy::unwrap_used, reason = "test helpers fail by panicking")]
 
+mod outliers;
 mod support;
 
 mod access;

@@ -19,7 +19,7 @@ const SWITCHING: &str =
 /// Limits under which an ordinary hold fails, and an ejection never ends.
 const WAKE_LIMITS: Limits = Limits {
     waiting_per_route: 0,
-    ejection_time: LONG_TIMEOUT,
+    skip_time: LONG_TIMEOUT,
     slow_response_after: Duration::from_millis(1),
     ..TEST_LIMITS
 };

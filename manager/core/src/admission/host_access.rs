@@ -110,6 +110,7 @@ pub(super) fn keeps_containers(current: &ServiceSpec, new: &ServiceSpec) -> bool
         canary: _,
         sleep: _,
         readiness: _,
+        replace_outliers: _,
         // These fields choose which task gets a connection, not who can connect.
         endpoint_mode: _,
         session_affinity: _,

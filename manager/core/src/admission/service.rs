@@ -520,7 +520,7 @@ fn resume_update(update: UpdateStatus, now: Timestamp) -> UpdateStatus {
         | UpdateState::RollbackStarted
         | UpdateState::RollbackCompleted => return update,
     };
-    UpdateStatus { state, started_at: now, ..update }
+    UpdateStatus { state, started_at: now, fails_requests: false, ..update }
 }
 
 fn ingress_ports(ports: &[PortSpec]) -> Vec<HostPort> {

@@ -133,7 +133,7 @@ impl Alerts {
         let alerts = outbox.next_alerts(
             state,
             changes,
-            overview.problems.iter().chain(&overview.rollbacks).chain(&overview.full_nodes),
+            overview.problems.iter().chain(&overview.rollbacks).chain(&overview.announced_notices),
             elapsed,
         );
         if !alerts.is_empty() {

@@ -72,6 +72,8 @@ pub(crate) struct Mesh {
     unhealthy_backends: BTreeSet<Ipv4Addr>,
     /// The addresses of tasks that have not passed a health check yet. Even unhealthy tasks are preferred to them.
     starting_backends: BTreeSet<Ipv4Addr>,
+    /// The TCP ports on which a task is a last resort, because it is ejected or its health check has started to fail.
+    avoided_ports: BTreeMap<Ipv4Addr, BTreeSet<u16>>,
     /// The sessions of older agents, which ignore a port's `host_ips` and would open it on all addresses.
     legacy_sessions: BTreeMap<NodeId, SessionId>,
     /// Whether sending has started. Until the running tasks are known, agents keep the previous leader's table.
@@ -94,6 +96,7 @@ impl Mesh {
             avoided_blocks: BTreeSet::new(),
             unhealthy_backends: BTreeSet::new(),
             starting_backends: BTreeSet::new(),
+            avoided_ports: BTreeMap::new(),
             legacy_sessions: BTreeMap::new(),
             is_sending: false,
             next_send_at: Timestamp::ZERO,
@@ -186,6 +189,7 @@ impl Mesh {
     pub fn remove_backend(&mut self, service: ServiceId, address: Ipv4Addr) {
         self.unhealthy_backends.remove(&address);
         self.starting_backends.remove(&address);
+        self.avoided_ports.remove(&address);
         self.update_ports(service, |port| {
             port.target_port_overrides.remove(&address);
             port.backends.remove(&SocketAddrV4::new(address, port.target))
@@ -220,6 +224,20 @@ impl Mesh {
             self.update_ports(service, |_| true);
         }
         changed
+    }
+
+    /// Returns whether the ports changed.
+    pub fn set_avoided_ports(&mut self, service: ServiceId, address: Ipv4Addr, ports: BTreeSet<u16>) -> bool {
+        let changed = self.avoided_ports.remove(&address).unwrap_or_default() != ports;
+        self.avoided_ports.extend((!ports.is_empty()).then_some((address, ports)));
+        if changed {
+            self.update_ports(service, |_| true);
+        }
+        changed
+    }
+
+    pub fn avoided_ports(&self, address: Ipv4Addr) -> impl Iterator<Item = u16> {
+        self.avoided_ports.get(&address).into_iter().flatten().copied()
     }
 
     /// Records whether a backend is still waiting for its first successful health check.
@@ -307,6 +325,22 @@ impl Mesh {
         });
         // An update can briefly exceed the limit that admission enforces, and nodes would then reject the whole table.
         offered.truncate(MAX_BACKENDS);
+        offered
+    }
+
+    fn port_backends(&self, protocol: Protocol, port: &PublishedPort) -> Vec<SocketAddrV4> {
+        let mut offered =
+            self.select_for_traffic(port.policy.traffic, port.backend_addresses(), |it| *it.ip());
+        if protocol == Protocol::Tcp && !self.avoided_ports.is_empty() {
+            let is_preferred = |it: &SocketAddrV4| self.avoided_ports(*it.ip()).all(|port| port != it.port());
+            // With local-only traffic, only a task on the same node can stand in.
+            let group = |it: &SocketAddrV4| {
+                (port.policy.traffic == TrafficPolicy::LocalOnly)
+                    .then(|| Cluster::address_block_index(*it.ip()))
+            };
+            let served: BTreeSet<_> = offered.iter().filter(|it| is_preferred(it)).map(group).collect();
+            offered.retain(|it| is_preferred(it) || !served.contains(&group(it)));
+        }
         offered
     }
 
@@ -453,10 +487,7 @@ impl Mesh {
             }
             MeshRow::PublishedPort(protocol, published) => {
                 let port = self.ports.get(&HostPort { protocol, published });
-                let offered = |port: &PublishedPort| {
-                    self.select_for_traffic(port.policy.traffic, port.backend_addresses(), |it| *it.ip())
-                };
-                delta.ports.insert((protocol, published), port.map(offered));
+                delta.ports.insert((protocol, published), port.map(|it| self.port_backends(protocol, it)));
                 let policy = port.map(|port| port.policy).filter(|policy| *policy != PortPolicy::default());
                 delta.policies.extend(policy.map(|policy| ((protocol, published), policy)));
                 if let Some(port) = port.filter(|port| !port.host_ips.is_empty()) {

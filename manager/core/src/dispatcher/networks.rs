@@ -4,7 +4,7 @@
 //! Each node has at most one unacknowledged message, so a slow node gets a few large deltas.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -57,8 +57,9 @@ enum NetworkRow {
     Service(ServiceId),
 }
 
-/// Returns the addresses of a service's tasks that get new connections in a network.
-pub(crate) type BackendSelector<'a> = &'a dyn Fn(NetworkId, ServiceId) -> BTreeSet<Ipv4Addr>;
+/// Returns the addresses of a service's tasks that get new connections in a network, and their avoided ports.
+pub(crate) type BackendSelector<'a> =
+    &'a dyn Fn(NetworkId, ServiceId) -> (BTreeSet<Ipv4Addr>, BTreeSet<SocketAddrV4>);
 
 impl NetworkDispatcher {
     pub fn new(epoch: u64) -> Self {
@@ -372,14 +373,23 @@ fn network_service(
         EndpointMode::Vip => service.addresses.get(&network.id).copied(),
         EndpointMode::Dnsrr => None,
     };
-    let backends = select_backends(network.id, id);
+    let (backends, avoided_ports) = select_backends(network.id, id);
     let affinity = service.spec.session_affinity;
     let replica_address =
         address.and_then(|_| store.replica_address(service, network.id, |it| backends.contains(it)));
     let reserved = address.and(service.replica_addresses.get(&network.id)).into_iter().flatten().copied();
     let extra_addresses = reserved.filter(|it| store.task_by_address(network.id, *it).is_none()).collect();
     let name = service.spec.name.clone();
-    let row = NetworkService { name, aliases, address, backends, affinity, replica_address, extra_addresses };
+    let row = NetworkService {
+        name,
+        aliases,
+        address,
+        backends,
+        affinity,
+        replica_address,
+        extra_addresses,
+        avoided_ports,
+    };
     if record.removed { removed_service_row(row, store, network) } else { Some(row) }
 }
 

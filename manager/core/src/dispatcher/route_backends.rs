@@ -5,8 +5,8 @@ use std::net::SocketAddrV4;
 use std::sync::Arc;
 
 use swarm_model::{
-    CanaryWeight, FileKind, ForwardAuth, Route, RouteBackend, RoutedService, Secret, Service, ServiceId,
-    ServiceSpec, SystemFields, Task, TaskStatus, UpdateState, parse_htpasswd,
+    CanaryWeight, FailingCheck, FileKind, ForwardAuth, Route, RouteBackend, RoutedService, Secret, Service,
+    ServiceId, ServiceSpec, SystemFields, Task, TaskStatus, UpdateState, parse_htpasswd,
 };
 
 use super::promotion;
@@ -204,19 +204,21 @@ fn classify_by_ports<'t>(
     observed: &TaskObservations,
     ports: impl Fn(u64) -> (u16, Option<u16>),
 ) -> BackendCandidates {
-    let (mut listening, mut not_listening) = (Vec::new(), Vec::new());
+    let (mut listening, mut failing, mut not_listening) = (Vec::new(), Vec::new(), Vec::new());
     for (task, revision) in tasks {
         let status = observed.get(task.id).map(|it| &it.status).filter(|_| service.spec.checks_ports());
         let is_open = |port: &u16| !status.is_some_and(|status| status.lacks_listener(*port));
         let (port, fallback) = ports(revision);
+        let failing_check = observed.get(task.id).and_then(|it| it.status.failing_check);
         let (list, port) = match [port].into_iter().chain(fallback).find(is_open) {
+            Some(port) if failing_check == Some(FailingCheck::Port(port)) => (&mut failing, port),
             Some(port) => (&mut listening, port),
             None if status.is_some_and(TaskStatus::awaits_ports) => continue,
             None => (&mut not_listening, port),
         };
         list.extend(task.address.map(|ip| RouteBackend { address: SocketAddrV4::new(ip, port), revision }));
     }
-    BackendCandidates { listening, not_listening }
+    BackendCandidates { listening: if listening.is_empty() { failing } else { listening }, not_listening }
 }
 
 /// Returns the backends of a removed service that had the route, e.g. before a rename. They run until the new service

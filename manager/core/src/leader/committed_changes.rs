@@ -161,6 +161,14 @@ impl Leader {
         self.dispatcher.service_changed(service, before, &self.observed, cx.store);
         self.autoscalers.track(service, &mut self.observed, &mut self.timers);
         self.planner.service_changed(service, before, &mut self.observed, cx.store);
+        if before
+            .into_iter()
+            .chain([&**service])
+            .any(|it| it.update.as_ref().is_some_and(|it| it.fails_requests))
+        {
+            cx.store.tasks_of_service(id).for_each(|task| self.refresh_serving(task.id, cx));
+        }
+
         cx.change_tracker.mark_changed(id);
     }
 

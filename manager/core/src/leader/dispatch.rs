@@ -7,7 +7,7 @@ mod sleep;
 mod volume_orders;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
 
 use swarm_model::{
@@ -252,12 +252,21 @@ impl Dispatcher {
                 let backends = tasks.filter_map(|task| Some((task.address?, *task.networks.get(&network)?)));
                 let offered = mesh.select_backends(backends.collect(), |(own, _)| *own);
                 if !offered.is_empty() {
-                    return offered.into_iter().map(|(_, address)| address).collect();
+                    let avoided = offered.iter().flat_map(|(own, address)| {
+                        mesh.avoided_ports(*own).map(|port| SocketAddrV4::new(*address, port))
+                    });
+                    return (offered.iter().map(|(_, address)| *address).collect(), avoided.collect());
                 }
                 // With no other backend, use stopping tasks: a container may need its own service while it shuts down.
                 let stopping =
                     cx.store.tasks_of_service(service).filter(|task| observed.serving.is_stopping(task.id));
-                stopping.filter_map(|task| task.networks.get(&network).copied()).take(MAX_BACKENDS).collect()
+                (
+                    stopping
+                        .filter_map(|task| task.networks.get(&network).copied())
+                        .take(MAX_BACKENDS)
+                        .collect(),
+                    BTreeSet::new(),
+                )
             },
             cx.effects,
         );

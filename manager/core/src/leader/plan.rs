@@ -17,6 +17,7 @@ mod inherited_ports;
 mod moves;
 mod node_condition;
 mod outdated_volumes;
+mod outliers;
 mod pending_addresses;
 mod place;
 mod rebalance;
@@ -135,6 +136,7 @@ pub(crate) struct Planner {
     stopping_dependants: StoppingDependants,
     sleepers: Sleepers,
     capacity_moves: free_capacity::CapacityMoves,
+    replaced_outliers: BTreeMap<ServiceId, outliers::Replacements>,
 }
 
 impl Planner {

@@ -16,8 +16,8 @@ use crate::observed::fleet::{AgentContact, Liveness};
 use crate::observed::{ObservedState, StatusChange};
 use crate::store::Store;
 
-/// The minimum interval between evaluations of a canary's request statistics, however many nodes report.
-const CANARY_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The minimum interval between evaluations of an update's request statistics, however many nodes report.
+const UPDATE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Leader {
     /// Opens a session for a node of the cluster, replacing the node's older session.
@@ -187,10 +187,15 @@ impl Leader {
         self.planner.memory_reported(node, services, &self.observed.memory, cx.now);
     }
 
-    fn on_traffic(&mut self, node: NodeId, entries: Vec<RouteTraffic>, cx: &Context<'_>) {
+    fn on_traffic(&mut self, node: NodeId, entries: Vec<RouteTraffic>, cx: &mut Context<'_>) {
         self.dispatcher.start_routes();
+        for entry in &entries {
+            let changed = self.observed.ejections.record(entry, &self.observed.serving, cx.store, cx.now);
+            self.ejections_changed(changed, cx);
+        }
+
         for service in self.observed.traffic.record_requests(node, entries, cx.store, cx.now) {
-            self.timers.set_if_earlier(Timer::Service(service), cx.now + CANARY_CHECK_INTERVAL);
+            self.timers.set_if_earlier(Timer::Service(service), cx.now + UPDATE_CHECK_INTERVAL);
         }
     }
 
@@ -270,8 +275,10 @@ impl Leader {
         self.observed.count_restarts_in_place(task, &status);
         self.observed.record_oom_kill(task, &status, store, cx.now);
         let known = self.observed.tasks.get(id).map(|it| &it.status);
-        let (awaited_ports, are_ports_new) =
-            (known.is_some_and(TaskStatus::awaits_ports), known.is_some_and(|it| it.ports != status.ports));
+        let (awaited_ports, are_ports_new) = (
+            known.is_some_and(TaskStatus::awaits_ports),
+            known.is_some_and(|it| it.ports != status.ports || it.failing_check != status.failing_check),
+        );
         let has_advanced = match self.observed.tasks.record_status(id, status, cx.now) {
             StatusChange::Stale => return,
             StatusChange::DetailsOnly => false,

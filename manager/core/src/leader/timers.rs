@@ -25,7 +25,7 @@ pub(crate) enum Timer {
     FaultyNodes,
     /// The periodic reconciliation of all services is due.
     Sweep,
-    /// Tasks may be moved, to spread them or to free capacity.
+    /// Ejections expire, and tasks may be moved: to spread them, to free capacity or to replace outliers.
     Rebalance,
     Autoscale,
     /// Idle services may fall asleep.

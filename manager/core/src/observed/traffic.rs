@@ -5,8 +5,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use swarm_model::{NodeId, RequestStats, Route, RouteTraffic, Service, ServiceId, Timestamp};
+use swarm_model::{NodeId, RequestStats, Route, RouteTraffic, Service, ServiceId, Timestamp, UpdateState};
 
+use super::responses::ServiceResponses;
 use super::route_errors::{self, RouteErrors};
 use crate::store::Store;
 
@@ -49,6 +50,7 @@ struct NodeReport<T> {
 #[derive(Debug, Default)]
 pub(crate) struct Traffic {
     pub request_totals: BTreeMap<ServiceId, BTreeMap<RouteKey, RequestStats>>,
+    pub responses: BTreeMap<ServiceId, ServiceResponses>,
     canary_samples: BTreeMap<ServiceId, CanarySample>,
     /// The recent proxy errors of each service, by host and path.
     errors: BTreeMap<ServiceId, BTreeMap<(String, String), RouteErrors>>,
@@ -59,7 +61,7 @@ pub(crate) struct Traffic {
 }
 
 impl Traffic {
-    /// Adds a proxy's report, except for unknown routes. Returns the services with new canary statistics.
+    /// Adds a proxy's report, except for unknown routes. Returns the services whose update has new statistics.
     pub fn record_requests(
         &mut self,
         node: NodeId,
@@ -70,14 +72,21 @@ impl Traffic {
         // Newest revision first: its first request starts the canary sample, to which older revisions are then added.
         entries.sort_by_key(|entry| std::cmp::Reverse(entry.revision));
         let (mut services, mut sampled) = (BTreeMap::<ServiceId, u64>::new(), Vec::new());
-        for RouteTraffic { service, host, path, revision, requests, concurrency_millis } in entries {
+        for RouteTraffic { service, host, path, revision, requests, concurrency_millis, .. } in entries {
             let Some(service) = store.service(service) else { continue };
             let in_flight = services.entry(service.id).or_default();
             *in_flight = in_flight.saturating_add(concurrency_millis);
-            sampled.extend(self.add_canary_sample(service, revision, &requests, now).then_some(service.id));
+            self.responses.entry(service.id).or_default().record(revision, &requests, now);
+            let is_judged = service.update.as_ref().is_some_and(|it| {
+                it.state == UpdateState::Updating || it.state == UpdateState::Paused && it.fails_requests
+            });
+            sampled.extend(
+                (self.add_canary_sample(service, revision, &requests, now) || is_judged)
+                    .then_some(service.id),
+            );
             if has_route(service, &host, &path) {
                 let errors = self.errors.entry(service.id).or_default().entry((host.clone(), path.clone()));
-                if errors.or_default().record(revision, &requests, now) {
+                if errors.or_default().record(revision, &requests, now) || requests.unanswered > 0 {
                     self.last_failure_at.insert(service.id, now);
                 }
             }
@@ -142,6 +151,7 @@ impl Traffic {
 
     pub fn forget_service(&mut self, service: ServiceId) {
         self.request_totals.remove(&service);
+        self.responses.remove(&service);
         self.errors.remove(&service);
         self.last_failure_at.remove(&service);
         self.canary_samples.remove(&service);

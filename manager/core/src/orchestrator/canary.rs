@@ -136,7 +136,7 @@ fn has_enough_requests(sample: &CanarySample) -> bool {
 /// Whether a version's requests are good enough when there is no old version to compare with.
 fn is_healthy_without_baseline(requests: &RequestStats) -> bool {
     let failures = requests
-        .server_errors()
+        .failed_attempts()
         .saturating_add(requests.refused_connections)
         .saturating_add(requests.stalled_requests);
     requests.response_count() >= MIN_REQUESTS
@@ -155,7 +155,7 @@ fn oldest_needed_request_at(sample: &CanarySample) -> Timestamp {
 fn find_regression(sample: &CanarySample) -> Option<String> {
     type StatSelector = fn(&RequestStats) -> u64;
     let failures: [(&str, StatSelector); 3] = [
-        ("5xx responses", RequestStats::server_errors),
+        ("5xx responses", RequestStats::failed_attempts),
         ("refused connections", |it| it.refused_connections),
         ("requests without a response after 5 s", |it| it.stalled_requests),
     ];
@@ -197,7 +197,7 @@ fn describe_counts(new: (u64, u64), old: (u64, u64)) -> String {
 }
 
 /// Wilson's score interval, which also holds for small counts.
-fn confidence_interval((bad, total): (u64, u64)) -> (f64, f64) {
+pub(super) fn confidence_interval((bad, total): (u64, u64)) -> (f64, f64) {
     let (bad, total) = (bad.min(total) as f64, total as f64);
     let centre = bad + Z_SCORE * Z_SCORE / 2.0;
     let spread = Z_SCORE * (bad * (total - bad) / total.max(1.0) + Z_SCORE * Z_SCORE / 4.0).sqrt();

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use swarm_model::{NodeId, Service, Task, TaskStatus, Timestamp};
 
 use crate::observed::Crash;
+use crate::observed::responses::VersionResponses;
 use crate::observed::traffic::CanarySample;
 
 /// A service with its tasks, except those of replicas that are known to need no change.
@@ -29,6 +30,7 @@ pub struct ServiceInput<'a> {
     pub has_sidecar_data: bool,
     /// The request statistics of the current canary step. `None` until the new version has received a request.
     pub canary_sample: Option<CanarySample>,
+    pub responses: Option<VersionResponses>,
 }
 
 /// The nodes that may have a task of a global service, by node number, which is also the slot number.

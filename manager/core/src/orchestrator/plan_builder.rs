@@ -5,6 +5,7 @@ use std::time::Duration;
 use swarm_model::{Lifecycle, NodeId, TaskId, Timestamp, UpdateStatus};
 
 use super::{DependencyWaits, ServiceInput, ServicePlan, StatusReason, TaskAction, UnmetDependency};
+use crate::observed::responses::VersionResponses;
 use crate::observed::traffic::CanarySample;
 
 const MAX_REMOVED_TASKS: usize = 100_000;
@@ -15,6 +16,7 @@ pub(super) struct PlanBuilder<'i> {
     pub now: Timestamp,
     pub dependency_waits: DependencyWaits,
     pub canary_sample: Option<CanarySample>,
+    pub responses: Option<VersionResponses>,
     /// Whether any revision of the service is a sidecar.
     pub is_sidecar: bool,
     leader_since: Timestamp,
@@ -37,6 +39,7 @@ impl<'i> PlanBuilder<'i> {
             now,
             dependency_waits,
             canary_sample: input.canary_sample,
+            responses: input.responses,
             is_sidecar,
             leader_since,
             plan,

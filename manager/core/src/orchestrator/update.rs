@@ -119,7 +119,7 @@ fn next_transition(
     let status = target.update_status()?;
     let policy = target.update_policy();
     let failure = || progress.failure_text();
-    let pause = || Some(UpdateTransition::Status(paused_status(target, &failure(), status)));
+    let pause = || Some(UpdateTransition::Status(paused_status(target, progress, &failure(), status)));
     if let Some(step) = target.service.canary_step() {
         let is_running =
             progress.is_idle() && progress.waiting_slots.len() <= old_version_slot_count(step, progress);
@@ -182,15 +182,22 @@ fn try_complete(
     Some(UpdateTransition::Status(UpdateStatus {
         state: if rolled_back { UpdateState::RollbackCompleted } else { UpdateState::Completed },
         completed_at: Some(builder.now),
+        fails_requests: false,
         canary: None,
         message,
         ..status.clone()
     }))
 }
 
-fn paused_status(target: &TargetSpec<'_>, failure: &str, status: &UpdateStatus) -> UpdateStatus {
+fn paused_status(
+    target: &TargetSpec<'_>,
+    progress: &UpdateProgress,
+    failure: &str,
+    status: &UpdateStatus,
+) -> UpdateStatus {
     UpdateStatus {
         state: UpdateState::Paused,
+        fails_requests: progress.fails_requests,
         message: legacy_text::update_paused_message(failure, &target.service.spec.name),
         ..status.clone()
     }
@@ -206,7 +213,7 @@ fn rollback_transition(
     // Prefer a newer revision that runs in every slot, even if the next update began before it was verified.
     let to = status.from_revision.max(progress.serving_revision.unwrap_or_default());
     if to == target.revision() || !target.service.revisions.contains_key(&to) {
-        let mut status = paused_status(target, failure, status);
+        let mut status = paused_status(target, progress, failure, status);
         status
             .message
             .push_str(&format!(" (cannot roll back automatically: revision {to} is no longer stored)"));
@@ -214,6 +221,7 @@ fn rollback_transition(
     }
     let status = UpdateStatus {
         at_once: status.at_once,
+        fails_requests: progress.fails_requests,
         canary: status.canary,
         ..UpdateStatus::new(
             UpdateState::RollbackStarted,

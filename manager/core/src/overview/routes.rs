@@ -1,4 +1,4 @@
-//! Routes whose requests the proxy itself mostly fails. The application's own 5xx responses do not count.
+//! Routes whose requests the proxy itself mostly fails, or that get no response. The application's own 5xx responses do not count.
 
 use swarm_model::{Service, Timestamp};
 
@@ -27,10 +27,32 @@ fn route_problem(view: &LeaderView<'_>, service: &Service, now: Timestamp) -> Op
         let errors = view.observed.traffic.route_errors(service.id, route)?;
         Some((errors.failing_since(after, view.observed.elected_at, now)?, route))
     });
-    let (since, route) = failing.min_by_key(|(since, _)| *since)?;
-    let why = match ready_since {
-        None => "the service has no ready task".to_owned(),
-        Some(_) => format!("the tasks refuse, reset or do not answer requests on port {}", route.port),
+    let (since, cause) = match failing.min_by_key(|(since, _)| *since) {
+        Some((since, route)) => {
+            let why = match ready_since {
+                None => "the service has no ready task".to_owned(),
+                Some(_) => {
+                    format!("the tasks refuse, reset or do not answer requests on port {}", route.port)
+                }
+            };
+            (
+                since,
+                format!(
+                    "the proxy fails most requests to {}: {why}",
+                    view.store.proxy_settings().options.url_of(route)
+                ),
+            )
+        }
+        None => {
+            let hang = view.observed.traffic.responses.get(&service.id)?.total.hang(ready_since?, now)?;
+            (
+                hang.since,
+                format!(
+                    "the tasks accept requests but do not respond: the last {} got no response",
+                    hang.count
+                ),
+            )
+        }
     };
     let name = &service.spec.name;
     Some(Problem {
@@ -40,10 +62,7 @@ fn route_problem(view: &LeaderView<'_>, service: &Service, now: Timestamp) -> Op
             Subject::service(service.id, name),
             "route failing",
             since,
-            format!(
-                "the proxy fails most requests to {}: {why}",
-                view.store.proxy_settings().options.url_of(route)
-            ),
+            cause,
         )
     })
 }

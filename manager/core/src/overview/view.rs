@@ -29,8 +29,8 @@ pub struct ClusterOverview {
     pub problems: Vec<Problem>,
     /// Recent automatic rollbacks. The webhook announces them, but they are not problems: the previous revision runs.
     pub rollbacks: Vec<Problem>,
-    /// Notices about nodes whose memory is nearly full. The webhook announces them, but they are not problems.
-    pub full_nodes: Vec<Problem>,
+    /// Notices about nearly full nodes and ejected tasks. The webhook announces them, but they are not problems.
+    pub announced_notices: Vec<Problem>,
     /// The other notices, which are only displayed.
     pub notices: Vec<Problem>,
     pub activities: Vec<Activity>,

@@ -34,6 +34,25 @@ pub(crate) fn can_move(service: &Service, store: &Store) -> bool {
         && store.kind_of(service) == ServiceKind::Server
 }
 
+/// Returns why an ejected task cannot be replaced automatically.
+pub(crate) fn replacement_obstacle(
+    task: &Task,
+    service: &Service,
+    store: &Store,
+    observed: &ObservedState,
+) -> Option<&'static str> {
+    if !has_no_pending_update(service) {
+        Some("its service has an unfinished update")
+    } else if !can_move(service, store) {
+        Some(
+            "it has a volume, a sidecar or container files that it keeps, or cannot run beside its replacement",
+        )
+    } else {
+        let has_volumes = observed.memory.has_anonymous_volumes(task.node?, task.id);
+        (has_volumes != Some(false)).then_some("it may have data in an anonymous volume")
+    }
+}
+
 impl PlanState {
     /// Returns the node's tasks that may free capacity for a need that arose at `needed_since`.
     pub fn movable_tasks<'a>(

@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use swarm_model::{CertificateSource, HostCertificate, RequestStats, Route, Service, ServiceId};
+use swarm_model::{
+    CertificateSource, EjectionReason, HostCertificate, RequestStats, Route, Service, ServiceId,
+};
 
 use super::{Query, QueryInput};
 use crate::overview::{FOREIGN_SECRET_FAILURE, auth_failure};
@@ -147,13 +149,16 @@ pub struct TrafficView {
     pub stack: String,
     /// The requests by route address and revision. Revision 0 counts the requests that reached no task.
     pub routes: Vec<(String, u64, RequestStats)>,
+    /// The slots of the ejected tasks, and the reasons.
+    pub ejected: BTreeSet<(u32, EjectionReason)>,
 }
 
 impl Query for ListTraffic {
     type Response = Vec<TrafficView>;
 
     fn execute(self, input: &QueryInput<'_>) -> Result<Vec<TrafficView>, ApiError> {
-        let totals = input.leader()?.observed.traffic.request_totals.iter();
+        let observed = input.leader()?.observed;
+        let totals = observed.traffic.request_totals.iter();
         let views = totals.filter_map(|(id, routes)| {
             let spec = &input.store.service(*id)?.spec;
             let routes = routes.iter().map(|((host, path, revision), requests)| {
@@ -161,7 +166,10 @@ impl Query for ListTraffic {
             });
             let stack = stack_of(&spec.labels).unwrap_or_default().to_owned();
             let service_name = spec.name.clone();
-            Some(TrafficView { service: *id, service_name, stack, routes: routes.collect() })
+            let tasks = observed.ejections.tasks(input.store).filter(|(task, _)| task.service == *id);
+            let ejected =
+                tasks.flat_map(|(task, it)| it.evidence().map(|it| (task.slot, it.reason))).collect();
+            Some(TrafficView { service: *id, service_name, stack, routes: routes.collect(), ejected })
         });
         Ok(views.collect())
     }

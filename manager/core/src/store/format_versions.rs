@@ -47,7 +47,8 @@
 //! - 15: holds of volumes; restored previews; backup schedules in stack revisions;
 //!   fallback files of host paths; `noexec` and `nosymfollow` for bind mounts; the releases that deployed a
 //!   stack's services; the route ports that a finished task served; the trash; the storage of project paths; volumes
-//!   and slots that no container has used; service kinds; the limits that a node cannot apply; CPU bursts.
+//!   and slots that no container has used; service kinds; the limits that a node cannot apply; CPU bursts; retries
+//!   of routes; the replacement of outliers; updates that fail by their requests.
 
 #[macro_use]
 mod macros;
@@ -224,10 +225,11 @@ structs! {
         #[since(13, "--canary")] canary,
         #[since(14, "--sleep-after")] sleep,
         #[since(14, "--ready-timeout and --ready-ports")] readiness,
+        #[since(15, "--replace-outliers")] replace_outliers,
         #[since(14, "")] exposed_ports,
         #[since(14, "")] docker_as_sent
     }
-    ReadinessPolicy { timeout, skips_ports }
+    ReadinessPolicy { timeout, skips_ports, #[since(15, "--ready-requests")] ignores_requests }
     Dependency { condition, restart, required }
     Autoscale { min, max, cpu_nanos, concurrency, scale_down_after }
     CanaryPolicy { steps, interval, is_manual }
@@ -332,7 +334,8 @@ structs! {
     ServiceUpdate { service, base, spec, revision, ports, update }
     UpdateStatus {
         state, started_at, completed_at, message, from_revision, to_revision, #[since(6, "image build --deploy")] at_once,
-        #[since(13, "--canary")] canary
+        #[since(13, "--canary")] canary,
+        #[since(15, "")] fails_requests
     }
     DataOwner { node, epoch }
 }
@@ -612,7 +615,8 @@ structs! {
     Route { host, path, port, tls, strip_path, h2c, timeout, max_body_bytes, #[since(14, "route rules")] rules }
     RouteRules {
         allow, basic_auth, forward_auth, rate_limit, request_headers, response_headers, hsts, cors, redirect,
-        redirect_paths, redirect_status, trailing_slash, add_prefix, compress, sticky, backend_tls, share_with
+        redirect_paths, redirect_status, trailing_slash, add_prefix, compress, sticky, backend_tls, share_with,
+        #[since(15, "the route option retry")] retry
     }
     ForwardAuth { service, port, path, copy_headers }
     RateLimit { requests, period, burst }

@@ -118,6 +118,7 @@ pub(crate) fn spec(name: &str) -> ServiceSpec {
         autoscale: None,
         canary: None,
         readiness: swarm_model::ReadinessPolicy::default(),
+        replace_outliers: None,
         docker_as_sent: String::new(),
         exposed_ports: Vec::new(),
         sleep: None,

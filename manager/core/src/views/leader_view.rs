@@ -271,8 +271,9 @@ impl LeaderView<'_> {
         let observed = self.observed.tasks.get(task.id).map(|observed| observed.status.clone());
         let newest = observed.unwrap_or_else(|| TaskStatus::new(TaskState::Assigned, task.created_at));
         let about_data = || self.move_message(task).or_else(|| self.failover_message(task));
+        let ejection = || self.observed.ejections.evidence(task).next().map(|it| format!("ejected: {it}"));
         let held = held.map(|reason| reason.to_string());
-        match held.or_else(|| about_data().filter(|_| newest.message.is_empty())) {
+        match held.or_else(|| about_data().or_else(ejection).filter(|_| newest.message.is_empty())) {
             Some(message) => TaskStatus { message, ..newest },
             None => newest,
         }

@@ -39,6 +39,9 @@ pub struct RouteRules {
     pub backend_tls: bool,
     /// The stacks that may also have routes for this host.
     pub share_with: BTreeSet<String>,
+    /// Whether a GET or HEAD is repeated on another task after a 500, 502 or 503.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub retry: bool,
 }
 
 /// A service that decides about each request.

@@ -14,6 +14,11 @@ pub(super) fn check(spec: &ServiceSpec) -> Result<(), SpecError> {
     if spec.readiness.timeout.is_some_and(|timeout| !DURATION_RANGE.contains(&timeout)) {
         return Err(invalid_field("ready-timeout", "must be between 1s and 24h".to_owned()));
     }
+    if let Some(delay) = spec.replace_outliers {
+        check_replicas(spec)
+            .and_then(|()| check_replacement(spec, delay))
+            .map_err(|it| invalid_field("replace-outliers", it))?;
+    }
     if let Some(autoscale) = &spec.autoscale {
         check_replicas(spec)
             .and_then(|()| check_autoscale(spec, autoscale))
@@ -25,6 +30,13 @@ pub(super) fn check(spec: &ServiceSpec) -> Result<(), SpecError> {
             .map_err(|it| invalid_field("canary", it))?;
     }
     spec.sleep.map_or(Ok(()), |policy| check_sleep(spec, policy)).map_err(|it| invalid_field("sleep", it))
+}
+
+fn check_replacement(spec: &ServiceSpec, delay: Duration) -> Result<(), String> {
+    if !spec.has_route_backends() {
+        return Err("needs a route, because the HTTP proxy compares the replicas".to_owned());
+    }
+    DURATION_RANGE.contains(&delay).then_some(()).ok_or_else(|| "must be between 1s and 24h".to_owned())
 }
 
 fn check_sleep(spec: &ServiceSpec, policy: SleepPolicy) -> Result<(), String> {
@@ -42,7 +54,7 @@ fn check_sleep(spec: &ServiceSpec, policy: SleepPolicy) -> Result<(), String> {
     Err(reason.to_owned())
 }
 
-/// Autoscaling and canary updates both need interchangeable replicas.
+/// Autoscaling, canary updates and the replacement of outliers need interchangeable replicas.
 fn check_replicas(spec: &ServiceSpec) -> Result<(), String> {
     let reason = match spec.mode {
         ServiceMode::Replicated { .. } if spec.keeps_data() || spec.is_fenced() => {

@@ -70,6 +70,7 @@ impl ServiceDraft {
             autoscale: None,
             canary: None,
             readiness: swarm_model::ReadinessPolicy::default(),
+            replace_outliers: None,
             docker_as_sent: String::new(),
             exposed_ports: Vec::new(),
             sleep: None,

@@ -57,7 +57,10 @@ pub fn parse_sleep(value: &Node) -> Result<SleepPolicy, Error> {
 /// Reports an invalid autoscale, canary or sleep policy at its key. Call it last, because validation needs the routes.
 pub fn check(x_swarm: &Node, spec: &ServiceSpec) -> Result<(), Error> {
     // Other errors are reported later, at the line of the service.
-    if (spec.autoscale.is_some() || spec.canary.is_some() || spec.sleep.is_some())
+    if (spec.autoscale.is_some()
+        || spec.canary.is_some()
+        || spec.sleep.is_some()
+        || spec.replace_outliers.is_some())
         && let Err(SpecError::Invalid { field: key @ ("autoscale" | "canary" | "sleep"), reason }) =
             spec.validate()
     {

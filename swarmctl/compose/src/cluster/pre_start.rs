@@ -57,6 +57,7 @@ fn pre_start_job(name: &str, node: &Node, member: &StackService) -> StackService
         autoscale: None,
         canary: None,
         readiness: swarm_model::ReadinessPolicy::default(),
+        replace_outliers: None,
         docker_as_sent: String::new(),
         exposed_ports: Vec::new(),
         sleep: None,

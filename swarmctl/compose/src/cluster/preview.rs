@@ -159,7 +159,7 @@ fn use_own_image(member: &mut StackService, images: &BTreeMap<String, String>) {
 fn derive_service(spec: &mut ServiceSpec, preview: &Preview, notes: &mut Notes) -> Result<(), Error> {
     #[rustfmt::skip]
     let ServiceSpec {
-        labels, mode, ports, routes, sleep, autoscale, canary, on_node_loss,
+        labels, mode, ports, routes, sleep, autoscale, canary, replace_outliers, on_node_loss,
         task: TaskSpec { container, limits: _, reservations: _, restart: _, placement: _, force_update: _ },
         // `remove_scheduled_jobs` has removed the services with a schedule.
         schedule: _,
@@ -181,7 +181,7 @@ fn derive_service(spec: &mut ServiceSpec, preview: &Preview, notes: &mut Notes) 
             ServiceMode::ReplicatedJob { completions, max_concurrent }
         }
     };
-    (*autoscale, *canary, *on_node_loss) = (None, None, None);
+    (*autoscale, *canary, *replace_outliers, *on_node_loss) = (None, None, None, None);
     if !std::mem::take(ports).is_empty() {
         notes.push(("ports", "published ports are off in a preview; use swarmctl port-forward".to_owned()));
     }
@@ -263,7 +263,7 @@ fn derive_route(route: &mut Route, hosts: &PreviewHosts, notes: &mut Notes) -> R
         // A preview is as protected as the original.
         allow: _, basic_auth: _, forward_auth: _, rate_limit: _,
         request_headers: _, response_headers: _, hsts: _, redirect_status: _, trailing_slash: _, add_prefix: _,
-        compress: _, sticky: _, backend_tls: _,
+        compress: _, sticky: _, backend_tls: _, retry: _,
     } = rules;
     if matches!(tls, RouteTls::Secret(_)) && !hosts.is_chosen(host) {
         *tls = RouteTls::Auto;

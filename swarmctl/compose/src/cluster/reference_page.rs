@@ -49,6 +49,9 @@ x-swarm:
   readiness:
     timeout: 2m  # the time that a deployment gives a new task to become ready; default: 10m
     ports: false # do not wait for listeners on the route ports and the predecessor's ports; default: true
+    requests: false # let an update succeed although its tasks fail most requests, like `--ready-requests`; default: true
+  # Replace a task that stays ejected for this long; `true` means 3m. Same as `--replace-outliers`. See load-balancing.md.
+  replace_outliers: 3m
   # Change the replica count with the load. Without `deploy.replicas`, the count starts at min. Same as `--autoscale`.
   autoscale:
     min: 2               # default: 1; to scale to zero, use `sleep`

@@ -8,7 +8,7 @@ use swarm_model::{
 use super::draft::ServiceDraft;
 use super::{Note, load_policy, routes};
 use crate::error::Error;
-use crate::load_policy_syntax::{duration, scale_to_zero_error};
+use crate::load_policy_syntax::{duration, parse_replacement_delay, scale_to_zero_error};
 use crate::misplaced_options::{BACKUP_ADVICE, X_SWARM_OPTIONS, is_backup_option, route_key_advice};
 use crate::yaml_node::{Node, Value};
 
@@ -35,6 +35,11 @@ pub fn apply(
             }
             "sleep" => load_policy::parse_sleep(node).map(|policy| draft.service.spec.sleep = Some(policy)),
             "readiness" => parse_readiness(node).map(|policy| draft.service.spec.readiness = policy),
+            "replace_outliers" => {
+                parse_replacement_delay(&node.scalar_text().unwrap_or_else(|| node.describe()))
+                    .map(|delay| draft.service.spec.replace_outliers = delay)
+                    .map_err(|error| error.at(&node.position))
+            }
             "idle" => Err(scale_to_zero_error().at(&node.position)),
             "session_affinity" => {
                 let affinities = [("none", SessionAffinity::None), ("client-ip", SessionAffinity::ClientIp)];
@@ -80,13 +85,14 @@ pub(super) fn parse_bool(node: &Node) -> Result<bool, Error> {
 }
 
 fn parse_readiness(node: &Node) -> Result<ReadinessPolicy, Error> {
-    let (valid_keys, mut policy) = ("valid keys: timeout, ports", ReadinessPolicy::default());
+    let (valid_keys, mut policy) = ("valid keys: timeout, ports, requests", ReadinessPolicy::default());
     for (key, node) in node.map().ok_or_else(|| node.error("must be a mapping").advice(valid_keys))? {
         let result = match key.as_str() {
             "timeout" => duration(&node.scalar_text().unwrap_or_else(|| node.describe()))
                 .map(|timeout| policy.timeout = Some(timeout))
                 .map_err(|error| error.at(&node.position)),
             "ports" => parse_bool(node).map(|checks| policy.skips_ports = !checks),
+            "requests" => parse_bool(node).map(|checks| policy.ignores_requests = !checks),
             _ => Err(node.error("is an unknown key").advice(valid_keys)),
         };
         result.map_err(|error| error.under_key(key))?;

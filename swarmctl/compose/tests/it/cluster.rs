@@ -375,7 +375,7 @@ fn unsupported_keys_are_rejected_with_advice() {
     );
     check_rejected(
         "x-swarm: {cron: x}",
-        "compose.yaml:2:31: services.web.x-swarm.cron is an unknown key: valid keys: schedule, ports, routes, readiness, autoscale, canary, sleep, session_affinity, on_node_loss, keep_unhealthy, restart_in_place, docker_api, docker_api_scope",
+        "compose.yaml:2:31: services.web.x-swarm.cron is an unknown key: valid keys: schedule, ports, routes, readiness, autoscale, canary, sleep, session_affinity, on_node_loss, keep_unhealthy, restart_in_place, docker_api, docker_api_scope, replace_outliers",
     );
     check_rejected(
         "x-swarm: {ports: {80/tcp: {}}}",

@@ -28,6 +28,10 @@ fn examples() -> Vec<Value> {
         routed("autoscale", json!({ "max": 10, "concurrency": 50, "scale_down_after": "5m" })),
         routed("readiness", json!({ "timeout": "1m", "ports": false })),
         routed("canary", json!({ "steps": [5, 25], "interval": "1m" })),
+        routed("readiness", json!({ "requests": false })),
+        routed("replace_outliers", json!("3m")),
+        routed("replace_outliers", json!(true)),
+        route(json!({ "host": "a.test", "retry": true })),
         routed("sleep", json!("15m")),
         routed("sleep", json!({ "after": "15m", "whole_stack": true })),
     ];

@@ -100,7 +100,12 @@ fn every_valid_route_has_an_equal_string_and_mapping() {
         fields.extend(changed.map(|(field, _)| field.clone()));
     }
     assert_eq!(options, OPTIONS.iter().map(|option| option.name).collect());
-    assert_eq!(fields, defaults.as_object().unwrap().keys().cloned().collect(), "a rule has no option");
+    // Rules from format 15 on are not serialized at their default.
+    assert_eq!(
+        fields,
+        defaults.as_object().unwrap().keys().cloned().chain(["retry".to_owned()]).collect(),
+        "a rule has no option"
+    );
 }
 
 #[test]

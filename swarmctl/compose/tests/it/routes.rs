@@ -100,7 +100,7 @@ fn errors_name_the_line_and_the_key() {
         ),
         (
             "[{prot: 80, host: a.test}]",
-            "5:17: services.web.x-swarm.routes.prot is an unknown key: valid keys: host, path, port, tls, strip_path, protocol, timeout, max_body, allow, basic_auth, forward_auth, rate_limit, request_headers, response_headers, hsts, cors, redirect, redirect_paths, redirect_status, trailing_slash, add_prefix, compress, sticky, share_with",
+            "5:17: services.web.x-swarm.routes.prot is an unknown key: valid keys: host, path, port, tls, strip_path, protocol, timeout, max_body, allow, basic_auth, forward_auth, rate_limit, request_headers, response_headers, hsts, cors, redirect, redirect_paths, redirect_status, trailing_slash, add_prefix, compress, sticky, retry, share_with",
         ),
         (
             "[{tls: cert, host: a.test, port: 80}]",

@@ -129,6 +129,9 @@ fn print_load_policies(spec: &v1::ServiceSpec) {
     if let Some(policy) = spec.sleep {
         print_field("Sleep after", &swarm_model::SleepPolicy::from(policy).to_string());
     }
+    if let Some(micros) = spec.replace_outliers {
+        print_field("Outliers", &format!("replaced after {:?}", std::time::Duration::from_micros(micros)));
+    }
     if let Some(policy) = spec.readiness {
         print_field("Readiness", &swarm_model::ReadinessPolicy::from(policy).to_string());
     }

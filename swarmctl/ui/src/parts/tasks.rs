@@ -66,6 +66,9 @@ fn state_label(task: &v1::Task, status: &v1::TaskStatus) -> String {
         (true, ..) => format!("{state}, stopping"),
         (_, true, _) => format!("{state}: out of memory"),
         (_, _, Some(code)) if code != 0 => format!("{state}: exit code {code}"),
+        _ if status.state() == TaskState::Running && health.is_empty() && !status.message.is_empty() => {
+            format!("{state}, {}", sanitize(&status.message))
+        }
         _ => format!("{state}{health}"),
     }
 }

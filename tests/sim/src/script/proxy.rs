@@ -1,11 +1,13 @@
 //! Simulates the nodes' HTTP proxies: each distributes requests by its own route table and reports them every second.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use swarm_model::{AgentMessage, CanaryWeight, RequestStats, RouteBackend, RouteTraffic};
 
 use super::TestWorld;
+use crate::specs::ejection;
 
 /// The number of requests per second, proxy and route.
 const REQUESTS_PER_SECOND: u64 = 100;
@@ -22,6 +24,13 @@ pub struct Clients {
     /// The revision that fails 20% of its requests.
     pub failing_revision: Option<u64>,
     pub slow_revision: Option<u64>,
+    /// The revision that fails all its requests, and the one that responds to none.
+    pub broken_revision: Option<u64>,
+    pub hung_revision: Option<u64>,
+    /// Whether retries hide the failures from the clients.
+    pub retries: bool,
+    /// The backends that the proxies report as ejected.
+    pub ejected: Vec<Ipv4Addr>,
     /// The revision that gets every request, as if the other revision were down.
     pub only_revision: Option<u64>,
     /// The index of an agent whose proxy sends no reports.
@@ -71,14 +80,21 @@ impl Clients {
                     revisions.entry(revision).or_default().add(&response);
                     self.sent.add(&response);
                 }
-                report.extend(revisions.into_iter().map(|(revision, requests)| RouteTraffic {
-                    service,
-                    host: route.host.clone(),
-                    path: route.path.clone(),
-                    revision,
-                    requests,
-                    concurrency_millis: self.in_flight * 1_000 * requests.response_count()
-                        / REQUESTS_PER_SECOND,
+                report.extend(revisions.into_iter().map(|(revision, requests)| {
+                    RouteTraffic {
+                        service,
+                        host: route.host.clone(),
+                        path: route.path.clone(),
+                        revision,
+                        requests,
+                        ejections: backends
+                            .iter()
+                            .filter(|it| self.ejected.contains(it.address.ip()))
+                            .map(ejection)
+                            .collect(),
+                        concurrency_millis: self.in_flight * 1_000 * requests.response_count()
+                            / REQUESTS_PER_SECOND,
+                    }
                 }));
             }
         }
@@ -87,8 +103,15 @@ impl Clients {
 
     fn respond(&self, world: &mut TestWorld, revision: u64) -> RequestStats {
         let per_mille = if self.failing_revision == Some(revision) { 200 } else { self.errors_per_mille };
-        let fails = revision == 0 || world.random(0..1_000) < per_mille;
+        let fails =
+            revision == 0 || self.broken_revision == Some(revision) || world.random(0..1_000) < per_mille;
         let mut response = RequestStats::default();
+        if self.hung_revision == Some(revision) {
+            return RequestStats { late: 1, unanswered: 1, ..response };
+        } else if fails && self.retries {
+            return RequestStats { retried: 1, ..response };
+        }
+
         response.responses[if fails { 4 } else { 1 }] = 1;
         response.latency[if self.slow_revision == Some(revision) { SLOW_BUCKET } else { 0 }] = 1;
         response

@@ -95,6 +95,7 @@ pub fn removed_status(at: Timestamp) -> TaskStatus {
         denied_registry: None,
         is_unstartable: false,
         ports: None,
+        failing_check: None,
         is_paused: false,
         settings_version: 0,
         restarts: None,

@@ -23,6 +23,7 @@ impl Draw<'_> {
             session_affinity,
             depends_on,
             readiness,
+            replace_outliers,
             rollback,
             task,
             // `sites.rs` generates these.
@@ -80,6 +81,9 @@ impl Draw<'_> {
             [(self.name("db"), Dependency { restart: self.rarely().is_some(), ..dependency(condition) })]
                 .into();
         readiness.timeout = self.maybe(|_| seconds(20));
+        readiness.ignores_requests = self.rarely().is_some();
+        routes[0].rules.retry = self.rarely().is_some();
+        *replace_outliers = self.maybe(|_| seconds(1));
         rollback.monitor = seconds(self.pick([0, 1]));
     }
 

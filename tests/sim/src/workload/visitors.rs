@@ -58,7 +58,13 @@ impl World {
             if self.workload.demand.get(&web.id).is_some_and(|until| *until > self.now) && !is_blocked {
                 demand.insert(web.id);
                 let mut requests = RequestStats::default();
-                (requests.responses[1], requests.latency[0]) = (100, 100);
+                // While there are faults, every third revision fails its requests, and every other backend is ejected.
+                let is_broken = self.faults_enabled && web.revision % 3 == 2;
+                (requests.responses[if is_broken { 4 } else { 1 }], requests.latency[0]) = (100, 100);
+                let backends =
+                    self.proxy_rows(web.id).take(1).flat_map(|row| &row.routes).flat_map(|(_, it)| it);
+                let ejections =
+                    backends.step_by(2).filter(|_| self.faults_enabled).map(crate::specs::ejection).collect();
                 traffic.extend(responds.then(|| RouteTraffic {
                     service: web.id,
                     host: host_of(site),
@@ -66,6 +72,7 @@ impl World {
                     revision: web.revision,
                     requests,
                     concurrency_millis: 3_000,
+                    ejections,
                 }));
             }
         }

@@ -47,7 +47,7 @@ fn canary_step(world: &mut TestWorld) -> Option<(u32, CanaryWait)> {
 }
 
 /// Returns the image tags of the running tasks, in ascending order.
-fn running_tags(world: &mut TestWorld, name: &str) -> String {
+pub fn running_tags(world: &mut TestWorld, name: &str) -> String {
     let service = world.service(name).service;
     let mut tags = Vec::new();
     for view in world.running(name) {

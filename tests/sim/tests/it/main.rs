@@ -25,6 +25,7 @@ mod networks;
 mod node_health;
 mod one_shots;
 mod outcomes;
+mod outliers;
 mod overview;
 mod placement_groups;
 mod previews;

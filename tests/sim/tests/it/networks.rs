@@ -54,6 +54,7 @@ fn expected_table(world: &mut TestWorld, name: &str) -> NetworkTable {
             backends: attached.map(|view| address(&view.task)).collect(),
             affinity: swarm_model::SessionAffinity::None,
             replica_address: None,
+            avoided_ports: [].into(),
             extra_addresses: [].into(),
         };
         (service.id, row)

@@ -140,6 +140,7 @@ fn fail_requests(world: &mut TestWorld, seconds: u32, proxy_errors: u64) {
             revision: service.revision,
             requests: RequestStats { responses: [0, 0, 0, 0, 1], proxy_errors, ..RequestStats::default() },
             concurrency_millis: 0,
+            ejections: Vec::new(),
         };
         world.send_from_agent(0, AgentMessage::Traffic(vec![traffic]));
         // Poll the overview like a watching client, which keeps it cached.

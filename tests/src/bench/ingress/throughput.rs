@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 
-use super::peers::{self, Peer};
 use super::wrk::{CONNECTIONS, DOMAIN, Target, Wrk};
 use super::{IMAGE, Options, start_cluster};
 use crate::bench::Report;
+use crate::bench::peers::{self, Peer};
 use crate::bench::process::load_average;
 use crate::bench::statistics::rounded;
 use crate::e2e::{Cluster, RouteClient, eventually, proxy_pids};
@@ -41,7 +41,7 @@ struct Setup {
 }
 
 pub fn against_peers(options: &Options, report: &mut Report) -> anyhow::Result<()> {
-    let peers = peers::all();
+    let peers = peers::for_throughput();
     peers.iter().try_for_each(Peer::check_installed)?;
     let setup = Setup::start()?;
     let task = setup.cluster.wait_running("web", 1).remove(0);
@@ -50,7 +50,8 @@ pub fn against_peers(options: &Options, report: &mut Report) -> anyhow::Result<(
     let mut running = Vec::new();
     for peer in &peers {
         let target = Target::hosts(peer.port, 1);
-        let process = peer.start(setup.proxy_pid, &setup.pem, &backend)?;
+        let values = [("@PEM@", setup.pem.display().to_string()), ("@BACKEND@", backend.clone())];
+        let process = peer.start(setup.proxy_pid, setup.cluster.directory(), &values)?;
         setup
             .warm_up(target)
             .with_context(|| format!("{} is not ready:\n{}", peer.name, process.output()))?;

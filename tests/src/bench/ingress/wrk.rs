@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::{Context, ensure};
 
-use crate::bench::process::output;
+use crate::bench::process::{command_in_namespace, output};
 
 pub const CONNECTIONS: usize = 32;
 /// The hosts are `r0.bench.test`, `r1.bench.test` and so on.
@@ -60,7 +60,7 @@ impl Wrk {
 
     fn run(&self, target: Target, seconds: u16, mode: &str) -> anyhow::Result<f64> {
         let threads = std::thread::available_parallelism()?.get().div_ceil(4).min(CONNECTIONS);
-        let mut command = in_namespace(self.pid, Path::new("wrk"));
+        let mut command = command_in_namespace(self.pid, Path::new("wrk"));
         command
             .args([format!("-t{threads}"), format!("-c{CONNECTIONS}"), format!("-d{seconds}s")])
             .args(["--timeout", "10s", "--script"])
@@ -73,13 +73,6 @@ impl Wrk {
             .env("BENCH_MODE", mode);
         parse(&output(&mut command)?)
     }
-}
-
-/// A command that runs `program` in the network namespace of the process `pid`.
-pub fn in_namespace(pid: i32, program: &Path) -> Command {
-    let mut command = Command::new("nsenter");
-    command.arg(format!("--net=/proc/{pid}/ns/net")).arg(program);
-    command
 }
 
 fn parse(text: &str) -> anyhow::Result<f64> {

@@ -63,6 +63,7 @@ fn overlay(network: u32) -> anyhow::Result<Overlay> {
         mtu: None,
         endpoints: tasks().collect(),
         services: [(address(network, 2), tasks().map(|(address, _)| address).collect())].into(),
+        avoided_ports: [].into(),
         affinity_services: [].into(),
     })
 }

@@ -128,7 +128,11 @@ fn an_unhealthy_task_is_reported_first_and_stopped_after_a_delay() {
         > failed a check status 500
         write a=running
         send a=running,healthy(health check failed (attempt 1 of 3): status 500)
-        > pass 10000
+        > pass 500
+        begin check of a
+        > failed a check status 500
+        send a=running,healthy(health check failed (attempt 1 of 3): status 500)
+        > pass 9500
         begin check of a
         > failed a check status 500
         write a=running
@@ -163,7 +167,11 @@ fn without_a_manager_an_unhealthy_task_keeps_running_and_may_recover() {
         > failed a check no
         write a=running
         send a=running,healthy(health check failed (attempt 1 of 3): no)
-        > pass 10000
+        > pass 500
+        begin check of a
+        > failed a check no
+        send a=running,healthy(health check failed (attempt 1 of 3): no)
+        > pass 9500
         begin check of a
         > failed a check no
         write a=running
@@ -198,7 +206,10 @@ fn a_task_that_became_unhealthy_without_a_manager_is_reported_before_it_is_stopp
         begin check of a
         > failed a check no
         write a=running
-        > pass 10000
+        > pass 500
+        begin check of a
+        > failed a check no
+        > pass 9500
         begin check of a
         > failed a check no
         write a=running
@@ -234,7 +245,10 @@ fn a_task_that_recovers_when_the_managers_return_is_not_stopped() {
         begin check of a
         > failed a check no
         write a=running
-        > pass 10000
+        > pass 500
+        begin check of a
+        > failed a check no
+        > pass 9500
         begin check of a
         > failed a check no
         write a=running

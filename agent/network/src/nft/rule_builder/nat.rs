@@ -69,23 +69,41 @@ impl RuleBuilder {
     /// Translates the destination address to `map`'s value for that address and a slot, and keeps the port. For IPv6,
     /// only the last four bytes are replaced.
     pub fn dnat_by_destination(self, slot: SlotChoice, map: &str) -> Self {
-        let in_ipv4 = [
-            make::payload(Payload::IPV4_DESTINATION, REG_0),
-            make::choose_slot(slot, REG_1),
+        self.dnat_by_address(&slot_text(slot), map, |to, _| vec![make::choose_slot(slot, to)])
+    }
+
+    /// Like [`Self::dnat_by_destination`], with the destination port in the key before the slot.
+    pub fn dnat_by_destination_port(self, slot: SlotChoice, map: &str) -> Self {
+        let load =
+            |port, to| vec![make::payload(Payload::DESTINATION_PORT, port), make::choose_slot(slot, to)];
+        self.dnat_by_address(&format!("th dport . {}", slot_text(slot)), map, load)
+    }
+
+    /// `load_rest` loads the rest of the key into the two registers after the address.
+    fn dnat_by_address(
+        self,
+        rest: &str,
+        map: &str,
+        load_rest: impl Fn(Register, Register) -> Vec<Expression>,
+    ) -> Self {
+        let mut in_ipv4 = vec![make::payload(Payload::IPV4_DESTINATION, REG_0)];
+        in_ipv4.extend(load_rest(REG_1, REG_2));
+        in_ipv4.extend([
             make::lookup(map, REG_0, Lookup::Value(REG_0)),
             make::nat_ipv4(Nat::Destination, REG_0, None),
-        ];
-        let in_ipv6 = [
+        ]);
+        let mut in_ipv6 = vec![
             make::payload(Payload::IPV6_DESTINATION, REG_0),
             make::payload(Payload::IPV6_DESTINATION_SUFFIX, REG_4),
-            make::choose_slot(slot, REG_5),
+        ];
+        in_ipv6.extend(load_rest(REG_5, REG_6));
+        in_ipv6.extend([
             make::lookup(map, REG_4, Lookup::Value(REG_3)),
             make::nat_ipv6(Nat::Destination, REG_0, None),
-        ];
-        let slot = slot_text(slot);
+        ]);
         self.add_per_family(
-            |rule| rule.add(format!("dnat ip to ip daddr . {slot} map @{map}"), in_ipv4),
-            |rule| rule.add(format!("dnat ip6 to ip6 daddr . {slot} map @{map}"), in_ipv6),
+            |rule| rule.add(format!("dnat ip to ip daddr . {rest} map @{map}"), in_ipv4),
+            |rule| rule.add(format!("dnat ip6 to ip6 daddr . {rest} map @{map}"), in_ipv6),
         )
     }
 

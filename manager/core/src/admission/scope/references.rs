@@ -25,7 +25,7 @@ impl ScopeCheck<'_, '_> {
             name: _, labels: _,
             // These affect only the service's own tasks.
             mode: _, update: _, rollback: _, on_node_loss: _, follow_tag: _, endpoint_mode: _, session_affinity: _,
-            schedule: _, stopped: _, autoscale: _, canary: _, readiness: _, docker_as_sent: _, exposed_ports: _,
+            schedule: _, stopped: _, autoscale: _, canary: _, readiness: _, replace_outliers: _, docker_as_sent: _, exposed_ports: _,
         } = spec;
         let TaskSpec { container: _, placement, limits: _, reservations: _, restart: _, force_update: _ } = task;
         // Nodes belong to no stack.
@@ -170,7 +170,7 @@ impl ScopeCheck<'_, '_> {
             // These change only the route's own requests and responses.
             allow: _, rate_limit: _, request_headers: _, response_headers: _, hsts: _, cors: _, redirect: _,
             redirect_paths: _, redirect_status: _, trailing_slash: _, add_prefix: _, compress: _, sticky: _,
-            backend_tls: _,
+            backend_tls: _, retry: _,
         } = rules;
         if kept.is_none_or(|it| it.rules.share_with != *share_with) {
             self.check_host(spec, route, kept.is_none())?;

@@ -17,7 +17,7 @@ pub struct AlertInputs<'a> {
     problems: &'a [Problem],
     /// Each rollback is announced like a warning, and resolved when the overview no longer lists it.
     rollbacks: &'a [Problem],
-    full_nodes: &'a [Problem],
+    announced_notices: &'a [Problem],
     all_nodes_known: bool,
     /// The problem IDs of services with missing replicas. Their alerts stay open even if the problem disappears.
     degraded_services: BTreeSet<String>,
@@ -30,7 +30,7 @@ impl<'a> AlertInputs<'a> {
         Self {
             problems: &overview.problems,
             rollbacks: &overview.rollbacks,
-            full_nodes: &overview.full_nodes,
+            announced_notices: &overview.announced_notices,
             all_nodes_known: overview.nodes.iter().all(|it| it.view.state != NodeState::Unknown),
             degraded_services: degraded.map(|it| Problem::id_for_service(&it.id)).collect(),
         }
@@ -61,7 +61,7 @@ impl ProblemTracker {
             .problems
             .iter()
             .chain(status.rollbacks)
-            .chain(status.full_nodes)
+            .chain(status.announced_notices)
             .filter(|it| it.id != Problem::WEBHOOK_ID);
         for problem in problems.clone() {
             self.0.entry(problem.id.clone()).or_insert(SeenInterval { first: now, last: now }).last = now;
@@ -112,7 +112,7 @@ mod tests {
             let status = AlertInputs {
                 problems: &problems,
                 rollbacks: &[],
-                full_nodes: &[],
+                announced_notices: &[],
                 all_nodes_known: !facts.contains("unknown"),
                 degraded_services: facts.contains("degraded").then(|| "a".to_owned()).into_iter().collect(),
             };
@@ -131,7 +131,7 @@ mod tests {
             let status = AlertInputs {
                 problems: &problems,
                 rollbacks: &[],
-                full_nodes: &[],
+                announced_notices: &[],
                 all_nodes_known: true,
                 degraded_services: BTreeSet::new(),
             };
@@ -146,7 +146,7 @@ mod tests {
     fn a_rollback_is_sent_once_even_if_the_leader_changes() {
         let rollbacks = [Problem { is_warning: true, ..problem("a") }];
         let status = AlertInputs {
-            full_nodes: &[],
+            announced_notices: &[],
             problems: &[],
             rollbacks: &rollbacks,
             all_nodes_known: true,

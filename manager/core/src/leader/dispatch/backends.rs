@@ -8,12 +8,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use swarm_model::{Cluster, DesiredState, NodeId, NodeState, Task, TaskId, TaskState, Timestamp};
+use swarm_model::{
+    Cluster, DesiredState, EjectionReason, FailingCheck, NodeId, NodeState, SessionAffinity, Task, TaskId,
+    TaskState, Timestamp,
+};
 
 use super::Dispatcher;
 use crate::dispatcher::{DRAIN_TIMEOUT, ingress_ports};
 use crate::leader::Context;
 use crate::observed::{Backend, FallbackBackend, ObservedState};
+use crate::orchestrator::fails_requests;
 use crate::store::{Store, addresses};
 
 /// How long the routing mesh waits for a node that has not reported its tasks. The tasks are then presumed to be
@@ -58,10 +62,9 @@ impl Dispatcher {
         if let Some(Backend { service, .. }) = before.or(backend).filter(|_| changed) {
             cx.change_tracker.mark_changed(service);
         }
-        if let Some(Backend { service, address, .. }) = backend {
-            let misses_port = observed.tasks.get(id).is_some_and(|it| it.status.has_missing_port());
-            let is_healthy = !misses_port && !observed.tasks.is_unhealthy(id);
-            changed |= self.mesh.set_healthy(service, address, is_healthy);
+        if let Some((Backend { service, address, .. }, task)) = backend.zip(store.task(id)) {
+            changed |= self.mesh.set_healthy(service, address, is_healthy(task, observed, store));
+            changed |= self.mesh.set_avoided_ports(service, address, avoided_ports(task, observed, store));
         }
         let Some(task) = store.task(id).filter(|_| changed || is_fallback_new) else { return false };
         self.mark_task_networks(task);
@@ -171,6 +174,32 @@ impl Dispatcher {
             self.drain_requests(task, observed, store);
         }
     }
+}
+
+/// A task that is not healthy is a last resort on all its ports.
+fn is_healthy(task: &Task, observed: &ObservedState, store: &Store) -> bool {
+    let status = observed.tasks.get(task.id).map(|it| &it.status);
+    !status.is_some_and(|it| it.has_missing_port() || it.failing_check == Some(FailingCheck::AllPorts))
+        && !observed.tasks.is_unhealthy(task.id)
+        && !store.service(task.service).is_some_and(|service| fails_requests(service, task.revision))
+}
+
+/// Returns the TCP ports on which a task is a last resort. Clients with session affinity keep a task that is only slow.
+fn avoided_ports(task: &Task, observed: &ObservedState, store: &Store) -> BTreeSet<u16> {
+    let Some(service) = store.service(task.service) else { return BTreeSet::new() };
+    let ejections = observed.ejections.evidence(task).filter(|it| {
+        it.reason != EjectionReason::Slow || service.spec.session_affinity == SessionAffinity::None
+    });
+    let mut ports: BTreeSet<u16> = ejections.map(|it| it.address.port()).collect();
+    if let Some(FailingCheck::Port(port)) = observed.tasks.get(task.id).and_then(|it| it.status.failing_check)
+    {
+        ports.insert(port);
+    }
+    // Connections with the PROXY protocol reach their port through a relay.
+    for port in service.ports.iter().filter(|it| it.proxy_protocol) {
+        ports.extend(ports.contains(&port.target).then(|| port.backend_port()));
+    }
+    ports
 }
 
 fn as_fallback_backend(observed: &ObservedState, task: &Task) -> Option<FallbackBackend> {

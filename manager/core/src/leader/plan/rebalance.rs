@@ -39,6 +39,9 @@ impl Planner {
         if self.state.rebalancing_tasks.is_empty() && !was_moving {
             self.free_capacity(observed, store, now);
         }
+        if !self.capacity_moves.is_active() {
+            self.replace_outliers(observed, store, now);
+        }
         if now.since(observed.elected_at) < FIRST_REBALANCE_DELAY || self.capacity_moves.is_active() {
             return;
         }

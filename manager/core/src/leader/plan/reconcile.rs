@@ -13,6 +13,7 @@ use super::node_condition::node_condition;
 use super::{MAX_PLAN_ACTIONS, PlanDraft, Planner, route_handover, sleep};
 use crate::leader::timers::Timer;
 use crate::observed::ObservedState;
+use crate::observed::responses::VersionResponses;
 use crate::orchestrator::{
     self, DataLocation, DependencyWaits, PrimaryState, ServiceInput, ServicePlan, TaskAction, TaskInput,
 };
@@ -52,6 +53,13 @@ impl Planner {
             Some(known) => known.dirty.iter().flat_map(|slot| store.tasks_of_slot(id, *slot)).collect(),
         };
         let capacity = CapacityCheck::new(&self.state.scheduler, store, &record.service);
+        // Before this format, a service could not opt out of the check of its requests.
+        let responses = draft
+            .observed
+            .traffic
+            .responses
+            .get(&id)
+            .filter(|_| store.state_format() >= swarm_model::Ejection::FORMAT);
         let view = ServiceInput {
             service: &record.service,
             removed: record.removed,
@@ -63,6 +71,7 @@ impl Planner {
             spread_labels: spread_labels(&record.service, &tasks, store),
             has_sidecar_data: store.has_sidecar_data(&record.service.spec),
             canary_sample: draft.observed.traffic.canary_sample(id).copied(),
+            responses: responses.and_then(|it| VersionResponses::of_update(&record.service, it)),
         };
         debug_assert!(self.omitted_slots_are_clean(&view, draft), "a dirty slot of service {id} was skipped");
         let slots = tasks.iter().map(|task| task.slot).collect();

@@ -241,6 +241,7 @@ impl World {
             global_slots: self.global_slots(),
             has_sidecar_data: false,
             canary_sample: None,
+            responses: None,
         };
         // Scramble the IDs, so that they are unordered like random IDs.
         let id =

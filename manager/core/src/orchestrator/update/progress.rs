@@ -7,6 +7,7 @@ use swarm_model::{DesiredState, Outcome, RestartCondition, TaskState, Timestamp,
 
 use crate::orchestrator::plan_builder::PlanBuilder;
 use crate::orchestrator::readiness::{self, not_ready_reason};
+use crate::orchestrator::request_check::{self, RequestVerdict};
 use crate::orchestrator::restart::{self, RestartDecision};
 use crate::orchestrator::slot::Slot;
 use crate::orchestrator::slot_task::SlotTask;
@@ -18,6 +19,8 @@ pub(in crate::orchestrator) struct UpdateProgress {
     /// The indices of the slots that are still to be replaced.
     pub waiting_slots: Vec<usize>,
     pub has_running_old_task: bool,
+    /// Whether a slot has failed because the new version fails most requests.
+    pub fails_requests: bool,
     /// The revision of the old tasks, if every slot still runs an old task and all have the same revision.
     pub serving_revision: Option<u64>,
     total: usize,
@@ -84,7 +87,23 @@ impl UpdateProgress {
         let ignores_vacant = !others.is_empty()
             && (!adds_slots(&target.service) || has_autoscaled_minimum(&target.service, others.len()));
         progress.ignored_slots = if ignores_vacant { vacant.len() } else { 0 };
+        let has_old_task = slots.iter().any(|slot| old(slot).is_some());
+        let verdict = request_check::judge(target, has_old_task, builder);
+        // The new version may have migrated data that the old one cannot read.
+        let must_stay = target.service.spec.keeps_data() && !has_old_task;
         for (index, slot, stage) in others {
+            let stage = match (stage, &verdict) {
+                (SlotStage::Running(_), RequestVerdict::Undecided) => SlotStage::Started,
+                (SlotStage::Running(_), RequestVerdict::Failed(reason)) => {
+                    progress.fails_requests = true;
+                    if must_stay {
+                        SlotStage::LeftRunning(reason.clone())
+                    } else {
+                        SlotStage::Failed(reason.clone())
+                    }
+                }
+                (stage, _) => stage,
+            };
             progress.count_slot(index, slot, stage);
         }
         for (index, slot, stage) in vacant.into_iter().filter(|_| !ignores_vacant) {

@@ -120,6 +120,10 @@ impl SpecFields {
             "readiness",
             Some(spec.readiness).filter(|it| !it.is_default()).map(|it| it.to_string()).unwrap_or_default(),
         );
+        fields.set_text(
+            "replace-outliers",
+            spec.replace_outliers.map(|it| format!("{it:?}")).unwrap_or_default(),
+        );
         fields.add_update_policy("update", &spec.update);
         fields.add_update_policy("rollback", &spec.rollback);
         fields.set_from_debug("on-node-loss", &spec.on_node_loss);

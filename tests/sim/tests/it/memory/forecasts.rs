@@ -86,15 +86,15 @@ fn a_node_is_nearly_full_only_after_a_minute_and_while_it_reports() {
     let mut world = TestWorld::with_agents(3, 1, 1);
     world.run_service(&specs::service("search-92", 1), 1);
     run_reporting(&mut world, 54);
-    assert_eq!(overview(&mut world).full_nodes, []);
+    assert_eq!(overview(&mut world).announced_notices, []);
     run_reporting(&mut world, 9);
     let full = overview(&mut world);
     assert!(
-        full.problems.is_empty() && full.full_nodes[0].cause.contains("7.3 GiB by search-92.1"),
+        full.problems.is_empty() && full.announced_notices[0].cause.contains("7.3 GiB by search-92.1"),
         "{full:?}"
     );
     world.run_for(Duration::from_secs(45));
-    assert_eq!(overview(&mut world).full_nodes, []);
+    assert_eq!(overview(&mut world).announced_notices, []);
 }
 
 #[test]

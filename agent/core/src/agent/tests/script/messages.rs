@@ -157,6 +157,7 @@ pub(super) fn networks(to: &str, nodes: &[&str]) -> ManagerMessage {
         backends: endpoints.keys().copied().collect(),
         affinity: SessionAffinity::default(),
         replica_address: None,
+        avoided_ports: [].into(),
         extra_addresses: [].into(),
     };
     let subnet = swarm_model::Network::default_subnet(1);

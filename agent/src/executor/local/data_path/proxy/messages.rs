@@ -78,8 +78,13 @@ pub(super) fn to_route_traffic(routes: Vec<protocol::Traffic>) -> Vec<RouteTraff
                 stalled_requests: it.stalled,
                 proxy_errors: it.proxy_errors,
                 waiting_requests: it.held,
+                answered: it.answered,
+                retried: it.retried,
+                late: it.late,
+                unanswered: it.unanswered,
             },
             concurrency_millis: it.concurrency_millis,
+            ejections: it.ejections,
         })
     };
     routes.into_iter().filter_map(entry).take(RouteTraffic::MAX_ENTRIES).collect()

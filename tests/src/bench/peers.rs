@@ -1,6 +1,6 @@
-//! Runs nginx, Caddy and Traefik in the network namespace of this project's proxy.
+//! Runs other proxies in the network namespace of this project's proxy.
 //!
-//! Each peer uses all cores, keeps backend connections open and writes an access log. See the files in `peers/`.
+//! Their configurations are in `peers/`.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -10,8 +10,7 @@ use anyhow::Context;
 use rustix::process::Signal;
 use swarm_test_support::BoundedChild;
 
-use super::wrk::in_namespace;
-use crate::bench::process::output;
+use crate::bench::process::{command_in_namespace, output};
 use crate::e2e::signal;
 
 const TRAEFIK: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/tools/traefik/bin/traefik");
@@ -34,7 +33,8 @@ pub struct RunningPeer {
     log: PathBuf,
 }
 
-pub fn all() -> [Peer; 3] {
+/// Each peer uses all cores, keeps backend connections open and writes an access log.
+pub fn for_throughput() -> [Peer; 3] {
     [
         Peer {
             name: "nginx",
@@ -69,6 +69,22 @@ pub fn all() -> [Peer; 3] {
     ]
 }
 
+/// Each peer serves its default configuration on `127.0.0.1`, and its tuned one on `127.0.0.2`.
+pub fn for_outliers(first_port: u16) -> [Peer; 2] {
+    let [nginx, ..] = for_throughput();
+    let haproxy = Peer {
+        name: "haproxy",
+        port: first_port + 1,
+        program: "haproxy".into(),
+        arguments: "-db -f haproxy.cfg",
+        version_argument: "-v",
+        install_hint: "apt-get install --no-install-recommends haproxy",
+        config_name: "haproxy.cfg",
+        config: include_str!("peers/haproxy.cfg"),
+    };
+    [haproxy, Peer { port: first_port, config: include_str!("peers/nginx-outliers.conf"), ..nginx }]
+}
+
 impl Peer {
     pub fn check_installed(&self) -> anyhow::Result<()> {
         let version = output(Command::new(&self.program).arg(self.version_argument));
@@ -77,19 +93,22 @@ impl Peer {
             .with_context(|| format!("cannot run {}; to install it: {}", self.name, self.install_hint))
     }
 
-    /// `pem` holds the certificate and its key. The peer's files go into a new directory next to `pem`.
-    pub fn start(&self, proxy_pid: i32, pem: &Path, backend: &str) -> anyhow::Result<RunningPeer> {
-        let directory = pem.with_file_name(self.name);
+    /// Starts the peer in a new directory under `parent`. `values` replace the placeholders of its configuration.
+    pub fn start(
+        &self,
+        proxy_pid: i32,
+        parent: &Path,
+        values: &[(&str, String)],
+    ) -> anyhow::Result<RunningPeer> {
+        let directory = parent.join(format!("{}-{}", self.name, self.port));
         fs::create_dir_all(&directory)?;
-        let config = self
-            .config
-            .replace("@PORT@", &self.port.to_string())
-            .replace("@PEM@", &pem.display().to_string())
-            .replace("@BACKEND@", backend);
+        let config = self.config.replace("@PORT@", &self.port.to_string());
+        let config =
+            values.iter().fold(config, |config, (placeholder, value)| config.replace(placeholder, value));
         fs::write(directory.join(self.config_name), config)?;
         let log = directory.join("output.log");
         let file = File::create(&log)?;
-        let child = in_namespace(proxy_pid, &self.program)
+        let child = command_in_namespace(proxy_pid, &self.program)
             .args(self.arguments.split(' '))
             .current_dir(&directory)
             // An inherited HTTP_PROXY or GOMAXPROCS would change the measurement.

@@ -1,0 +1,133 @@
+//! How well a service and each of its revisions have responded lately, according to all proxies.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use swarm_model::{RequestStats, Service, Timestamp};
+
+/// Before a report is added, the earlier counts are scaled down to this many attempts.
+const RECENT_ATTEMPTS: f64 = 40.0;
+const MAX_REVISIONS: usize = 4;
+/// A client repeats a long poll after a response. So a hang needs new unanswered requests over a longer time, and no
+/// response in between.
+const MIN_UNANSWERED: u64 = 3;
+const MIN_UNANSWERED_SPAN: Duration = Duration::from_secs(10);
+const MIN_HANG_TIME: Duration = Duration::from_secs(18);
+/// A streak ends after this long without a further request.
+const STREAK_EXPIRY: Duration = Duration::from_secs(60);
+
+/// Bad requests without a recovery in between.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Streak {
+    pub since: Timestamp,
+    pub last_at: Timestamp,
+    pub count: u64,
+}
+
+impl Streak {
+    fn extend(streak: &mut Option<Self>, count: u64, now: Timestamp) {
+        if count > 0 {
+            let (since, before) =
+                streak.filter(|it| it.is_current(now)).map_or((now, 0), |it| (it.since, it.count));
+            *streak = Some(Self { since, last_at: now, count: count.saturating_add(before) });
+        }
+    }
+
+    fn is_current(&self, now: Timestamp) -> bool {
+        now.since(self.last_at) < STREAK_EXPIRY
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub struct Responses {
+    attempts: f64,
+    failures: f64,
+    reported_at: Timestamp,
+    pub has_responded: bool,
+    /// Set while most of the recent attempts have failed.
+    pub failing: Option<Streak>,
+    /// The late requests since the last response.
+    pub late: Option<Streak>,
+    unanswered: Option<Streak>,
+}
+
+impl Responses {
+    fn record(&mut self, report: &RequestStats, now: Timestamp) {
+        let scale = RECENT_ATTEMPTS / self.attempts.max(RECENT_ATTEMPTS);
+        self.attempts = self.attempts * scale + report.response_count().saturating_add(report.retried) as f64;
+        self.failures = self.failures * scale + report.failed_attempts() as f64;
+        Streak::extend(&mut self.failing, report.failed_attempts(), now);
+        self.failing.take_if(|_| self.failures * 2.0 <= self.attempts);
+        // Older proxies omit `answered`.
+        if report.answered > 0 || report.responses[1] > 0 || report.server_errors() > report.proxy_errors {
+            (self.has_responded, self.late, self.unanswered) = (true, None, None);
+        } else {
+            Streak::extend(&mut self.late, report.late, now);
+            Streak::extend(&mut self.unanswered, report.unanswered, now);
+        }
+        self.reported_at = now;
+    }
+
+    /// Returns the failed and all recent attempts.
+    pub fn counts(&self) -> (u64, u64) {
+        (self.failures.round() as u64, self.attempts.round() as u64)
+    }
+
+    pub fn is_unanswered(&self) -> bool {
+        self.unanswered.is_some_and(|it| it.count >= MIN_UNANSWERED)
+    }
+
+    /// Returns the unanswered requests if they show that nothing responds. Time before `after` does not count.
+    pub fn hang(&self, after: Timestamp, now: Timestamp) -> Option<Streak> {
+        self.unanswered.map(|it| Streak { since: it.since.max(after), ..it }).filter(|it| {
+            it.is_current(now)
+                && it.count >= MIN_UNANSWERED
+                && it.last_at.since(it.since) >= MIN_UNANSWERED_SPAN
+                && now.since(it.since) >= MIN_HANG_TIME
+        })
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct ServiceResponses {
+    pub total: Responses,
+    revisions: BTreeMap<u64, Responses>,
+}
+
+impl ServiceResponses {
+    pub fn record(&mut self, revision: u64, report: &RequestStats, now: Timestamp) {
+        if revision == 0 || *report == RequestStats::default() {
+            return;
+        }
+        self.total.record(report, now);
+        self.revisions.entry(revision).or_default().record(report, now);
+        let oldest =
+            self.revisions.iter().min_by_key(|(_, it)| it.reported_at).map(|(revision, _)| *revision);
+        if let Some(oldest) = oldest.filter(|_| self.revisions.len() > MAX_REVISIONS) {
+            self.revisions.remove(&oldest);
+        }
+    }
+
+    /// Returns the responses of the tasks that `revision` had. They may be reported under an earlier, equivalent revision.
+    fn baseline(&self, revision: u64) -> Option<&Responses> {
+        self.revisions
+            .range(..=revision)
+            .map(|(_, it)| it)
+            .max_by_key(|it| (it.attempts >= RECENT_ATTEMPTS / 4.0, it.reported_at))
+    }
+}
+
+/// The recent responses of both versions of an update.
+#[derive(Debug, Clone, Copy)]
+pub struct VersionResponses {
+    pub new: Responses,
+    pub old: Responses,
+}
+
+impl VersionResponses {
+    /// Returns `None` if the new version has had no request.
+    pub fn of_update(service: &Service, responses: &ServiceResponses) -> Option<Self> {
+        let old = responses.baseline(service.update.as_ref()?.from_revision).copied().unwrap_or_default();
+        Some(Self { new: *responses.revisions.get(&service.revision)?, old })
+    }
+}
