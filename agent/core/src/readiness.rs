@@ -219,6 +219,11 @@ impl Readiness {
         }
     }
 
+    /// Makes the next check a regular one, which counts as a retry.
+    pub(crate) fn cancel_confirmation(&mut self) {
+        self.confirmation = Confirmation::None;
+    }
+
     pub(crate) fn set_ready(&mut self, now: Timestamp) {
         self.ready_since.get_or_insert(now);
     }

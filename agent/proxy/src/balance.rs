@@ -16,7 +16,7 @@ mod suspicion;
 mod tests;
 
 use std::collections::{BTreeMap, HashMap};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use swarm_model::{Ejection, EjectionReason};
 
@@ -112,6 +112,11 @@ impl Balancer {
         let uses_budget = may_use_budget && self.retry_debt < MAX_SAVED_RETRIES * REQUESTS_PER_RETRY;
         self.retry_debt += if uses_budget { REQUESTS_PER_RETRY } else { 0 };
         uses_budget || choice.is_trial()
+    }
+
+    /// Returns a wait that exceeds the slowest recent response.
+    pub fn longest_normal_wait(&self) -> Duration {
+        self.peers.longest_normal_wait()
     }
 
     pub fn is_ejected(&self, index: usize) -> bool {

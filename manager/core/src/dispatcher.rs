@@ -4,6 +4,7 @@
 //! decisions about tasks and only sends the contents of the store.
 
 mod assignments;
+pub(crate) mod avoidance;
 mod drain_gates;
 mod files;
 mod image_pulls;

@@ -64,8 +64,8 @@ pub(crate) use request_check::fails_requests;
 pub use status_reason::StatusReason;
 pub(crate) use target_spec::{
     adds_slots, changes_ports, count_completed_by_state, count_completed_slots, has_autoscaled_minimum,
-    has_completed, is_equivalent, is_of_update, newest_equivalent_revision, newest_per_slot, placement_rules,
-    produces_same_tasks,
+    has_completed, has_same_tasks, is_equivalent, is_of_update, newest_equivalent_revision, newest_per_slot,
+    placement_rules, produces_same_tasks,
 };
 pub(crate) use task_outcomes::crash_reason;
 pub(crate) use update::last_good_revision;

@@ -221,7 +221,7 @@ impl OverviewCache {
                 .into_iter()
                 .chain(notices::reservation_notice(view, node, now))
         });
-        of_nodes.chain(self.node_loss.notice.clone()).collect()
+        of_nodes.chain(self.node_loss.notice.clone()).chain(routes::error_notices(view, now)).collect()
     }
 
     fn keep_start_times<'a>(&mut self, problems: impl Iterator<Item = &'a mut Problem>) {

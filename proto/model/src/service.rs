@@ -200,9 +200,9 @@ pub struct UpdateStatus {
     /// The current canary step, or `None` after promotion. A rollback keeps the step that it interrupted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub canary: Option<CanaryStep>,
-    /// Whether the update was paused or is rolled back because its new tasks failed most requests.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub fails_requests: bool,
+    /// The revision whose tasks failed most requests, in this update or in one that it supersedes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failed_revision: Option<u64>,
 }
 
 impl UpdateStatus {
@@ -222,7 +222,7 @@ impl UpdateStatus {
             from_revision,
             to_revision,
             at_once: false,
-            fails_requests: false,
+            failed_revision: None,
             canary: None,
         }
     }

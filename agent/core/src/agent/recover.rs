@@ -92,7 +92,8 @@ impl AgentCore {
         if entry.awaits_ports || !entry.assignment.watched_ports().is_empty() {
             self.timers.set(Timer::ScanPorts(task), now);
         }
-        let Some(readiness) = &entry.readiness else { return };
+        let Some(readiness) = &mut entry.readiness else { return };
+        readiness.cancel_confirmation();
         if entry.stopping_since.is_some() && readiness.fatal_error().is_some() {
             // The container was already being stopped, so further checks cannot change the outcome.
             self.stop_task(now, task);
@@ -155,7 +156,13 @@ fn recovered_status(readiness: &Readiness, pid: u32, since: Timestamp) -> TaskSt
         None => (TaskState::Starting, since),
     };
     let (health, message) = (readiness.health(), readiness.message());
-    TaskStatus { pid: Some(pid), health, message, ..TaskStatus::new(state, at) }
+    TaskStatus {
+        pid: Some(pid),
+        health,
+        message,
+        failing_check: readiness.failing_check(),
+        ..TaskStatus::new(state, at)
+    }
 }
 
 /// Returns the status of a task that a reboot killed. The managers do not count a shutdown as an update failure.

@@ -7,6 +7,9 @@ const MIN_LATE_SECONDS: f64 = 0.25;
 const LATE_MEDIANS: f64 = 4.0;
 /// Each response moves the estimate of the median by this factor.
 const MEDIAN_STEP: f64 = 1.1;
+/// Each response lowers the remembered peak latency by this factor.
+const PEAK_DECAY: f64 = 0.95;
+const PEAK_MARGIN: f64 = 1.25;
 /// The rates are moving averages over about this many requests.
 const RATE_REQUESTS: f64 = 64.0;
 /// No rate is assumed to be lower. This also keeps the averages away from subnormal numbers, which are slow.
@@ -35,11 +38,17 @@ pub struct PeerStats {
     pub counts: Counts,
     rates: [f64; 2],
     late_seconds: f64,
+    peak_seconds: f64,
 }
 
 impl Default for PeerStats {
     fn default() -> Self {
-        Self { counts: Counts::default(), rates: [MIN_RATE; 2], late_seconds: MIN_LATE_SECONDS }
+        Self {
+            counts: Counts::default(),
+            rates: [MIN_RATE; 2],
+            late_seconds: MIN_LATE_SECONDS,
+            peak_seconds: MIN_LATE_SECONDS,
+        }
     }
 }
 
@@ -55,6 +64,7 @@ impl PeerStats {
     }
 
     pub fn record_latency(&mut self, latency: Duration) {
+        self.peak_seconds = (self.peak_seconds * PEAK_DECAY).max(latency.as_secs_f64()).max(MIN_LATE_SECONDS);
         let is_above = latency.as_secs_f64() * LATE_MEDIANS > self.late_seconds;
         self.late_seconds = (self.late_seconds * if is_above { MEDIAN_STEP } else { 1.0 / MEDIAN_STEP })
             .max(MIN_LATE_SECONDS);
@@ -62,6 +72,10 @@ impl PeerStats {
 
     pub fn rate(&self, fault: Fault) -> f64 {
         self.rates[fault as usize]
+    }
+
+    pub fn longest_normal_wait(&self) -> Duration {
+        Duration::from_secs_f64(self.peak_seconds * PEAK_MARGIN)
     }
 
     pub fn late_after(&self) -> Duration {

@@ -139,6 +139,16 @@ fn a_new_replica_starts_slowly_unless_its_peers_are_overloaded() {
 }
 
 #[test]
+fn one_slow_response_makes_a_long_wait_normal_until_fast_ones_follow() {
+    let mut site = Site::new(1, 1);
+    site.run(1, 1, |_, _| LONG_POLL);
+    site.run(30, 0, MIXED);
+    assert_eq!(site.balancer.longest_normal_wait().as_secs(), 25);
+    site.run(10, 10, MIXED);
+    assert_eq!(site.balancer.longest_normal_wait().as_secs(), 0);
+}
+
+#[test]
 fn a_bad_revision_and_a_bad_canary_replica_are_not_hidden() {
     for (revisions, canary) in [([2, 1, 1, 1], None), ([2, 2, 1, 1], Some(2))] {
         for fault in FAULTS {

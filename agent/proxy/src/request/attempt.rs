@@ -19,26 +19,29 @@ pub struct Attempt {
     route: Arc<Route>,
     thread: usize,
     choice: Choice,
+    upload: Option<Arc<UploadProgress>>,
     /// The start of the wait for the backend: the choice, or the end of the upload.
     waits_since: Instant,
     last_outcome: Option<Outcome>,
 }
 
 impl Attempt {
-    pub fn new(route: Arc<Route>, choice: Choice, thread: usize, now: Instant) -> Self {
-        Self { route, thread, choice, waits_since: now, last_outcome: None }
+    pub fn new(
+        route: Arc<Route>,
+        choice: Choice,
+        thread: usize,
+        upload: Option<Arc<UploadProgress>>,
+        now: Instant,
+    ) -> Self {
+        Self { route, thread, choice, upload, waits_since: now, last_outcome: None }
     }
 
     /// Returns the output of `future`, or `None` once the attempt is late.
-    pub async fn until_late<F: Future>(
-        &mut self,
-        future: Pin<&mut F>,
-        upload: Option<&UploadProgress>,
-    ) -> Option<F::Output> {
+    pub async fn until_late<F: Future>(&mut self, future: Pin<&mut F>) -> Option<F::Output> {
         if self.last_outcome.is_some() {
             return None;
         }
-        self.wait(future, self.choice.late_after, upload).await.or_else(|| self.record_missing(Outcome::Late))
+        self.wait(future, self.choice.late_after).await.or_else(|| self.record_missing(Outcome::Late))
     }
 
     /// Returns the output of `future`, or `None` once the attempt counts as unanswered, which takes at least `limit`.
@@ -46,28 +49,27 @@ impl Attempt {
         &mut self,
         future: Pin<&mut F>,
         limit: Duration,
-        upload: Option<&UploadProgress>,
     ) -> Option<F::Output> {
         let limit = limit.max(Duration::from_millis(self.route.spec.timeout_ms / TIMEOUT_DIVISOR));
-        self.wait(future, limit, upload).await.or_else(|| self.record_missing(Outcome::Unanswered))
+        let limit = limit.max(self.route.balancer.lock().longest_normal_wait());
+        self.wait(future, limit).await.or_else(|| self.record_missing(Outcome::Unanswered))
     }
 
     /// Waits until the backend has made no progress for `limit`. The pauses of an uploading client do not count.
-    async fn wait<F: Future>(
-        &mut self,
-        mut future: Pin<&mut F>,
-        limit: Duration,
-        upload: Option<&UploadProgress>,
-    ) -> Option<F::Output> {
+    async fn wait<F: Future>(&mut self, mut future: Pin<&mut F>, limit: Duration) -> Option<F::Output> {
         loop {
             let since = self.waits_since;
             let output = timeout_at((since + limit).into(), future.as_mut()).await.ok();
-            self.waits_since =
-                upload.map_or(since, |it| it.awaits_backend_since().unwrap_or_else(Instant::now).max(since));
+            self.waits_since = self.backend_idle_since();
             if output.is_some() || self.waits_since == since {
                 return output;
             }
         }
+    }
+
+    fn backend_idle_since(&self) -> Instant {
+        let progress = self.upload.as_ref().map(|it| it.awaits_backend_since().unwrap_or_else(Instant::now));
+        progress.map_or(self.waits_since, |it| it.max(self.waits_since))
     }
 
     fn record_missing<T>(&mut self, outcome: Outcome) -> Option<T> {
@@ -115,12 +117,15 @@ impl Attempt {
 
 impl Drop for Attempt {
     fn drop(&mut self) {
-        match self.last_outcome {
-            None => self.record(Outcome::Cancelled, Instant::now()),
-            Some(Outcome::Late) if self.waits_since.elapsed() >= MIN_ABANDONED_WAIT => {
-                self.record(Outcome::Unanswered, Instant::now())
-            }
-            Some(_) => {}
-        }
+        // A client may give up before a request is late, if the route's median is long.
+        let is_abandoned =
+            || self.backend_idle_since().elapsed() >= MIN_ABANDONED_WAIT.max(self.choice.late_after / 2);
+        let outcomes: &[Outcome] = match self.last_outcome {
+            None if is_abandoned() => &[Outcome::Late, Outcome::Unanswered],
+            None => &[Outcome::Cancelled],
+            Some(Outcome::Late) if is_abandoned() => &[Outcome::Unanswered],
+            Some(_) => &[],
+        };
+        outcomes.iter().for_each(|it| self.record(*it, Instant::now()));
     }
 }

@@ -124,7 +124,7 @@ async fn acquire_backend(
         }
         let now = Instant::now();
         if let Some(choice) = route.choose_backend(affinity, class, avoid, thread, now)
-            && let mut attempt = Attempt::new(route.clone(), choice, thread, now)
+            && let mut attempt = Attempt::new(route.clone(), choice, thread, record.upload.clone(), now)
             && let Some(mut lease) = route.endpoints[choice.index].lease(thread)
         {
             record.set_backend(Some(route.spec.backends[choice.index]));
@@ -137,10 +137,16 @@ async fn acquire_backend(
             };
             shared.log.warn(format_args!("cannot connect to {}: {error}", lease.endpoint.address));
             lease.endpoint.skip_for(shared.limits.skip_time);
-            // Count the failure, because the fallback to the other revision would hide a canary that does not listen.
-            // Other errors come from the network and are not the revision's fault.
-            if route.spec.canary.is_some() && error.kind() == io::ErrorKind::ConnectionRefused {
-                route.meter.count_refused(thread, record.revision());
+            // Count the failure, because the fallback to the other revision would hide a bad release.
+            match error.kind() {
+                // These errors come from the network and are not the revision's fault.
+                io::ErrorKind::TimedOut
+                | io::ErrorKind::HostUnreachable
+                | io::ErrorKind::NetworkUnreachable => {}
+                io::ErrorKind::ConnectionRefused if route.spec.canary.is_some() => {
+                    route.meter.count_refused(thread, record.revision())
+                }
+                _ => attempt.count_retry(),
             }
         }
         record.awaits_backend = true;
@@ -224,7 +230,7 @@ async fn await_connection(
     attempt: &mut Attempt,
 ) -> io::Result<()> {
     let mut connecting = pin!(connecting);
-    let connected = match attempt.until_late(connecting.as_mut(), None).await {
+    let connected = match attempt.until_late(connecting.as_mut()).await {
         Some(connected) => connected,
         None if attempt.try_retry(RequestClass::Repeatable, false) => Err(io::ErrorKind::TimedOut.into()),
         None => connecting.await,
@@ -244,10 +250,10 @@ async fn await_response<F: Future>(
     let limit = Duration::from_millis(route.spec.timeout_ms);
     let timed = pin!(await_with_timeout(response.as_mut(), limit, limits.stall_timeout, upload));
     let mut timed = pin!(await_counting_stall(timed, turn, route, &record.client, record.revision()));
-    let result = match attempt.until_late(timed.as_mut(), upload).await {
+    let result = match attempt.until_late(timed.as_mut()).await {
         Some(result) => result,
         None if attempt.try_retry(class, false) => return Ok(None),
-        None => match attempt.until_unanswered(timed.as_mut(), limits.slow_response_after, upload).await {
+        None => match attempt.until_unanswered(timed.as_mut(), limits.slow_response_after).await {
             Some(result) => result,
             None => timed.await,
         },

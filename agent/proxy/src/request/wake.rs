@@ -85,7 +85,10 @@ async fn connect_in_turn(
             {
                 demand.record_connection();
                 record.turn = Some(own_turn);
-                return Ok(Some((lease, Attempt::new(route.clone(), choice, thread, Instant::now()))));
+                return Ok(Some((
+                    lease,
+                    Attempt::new(route.clone(), choice, thread, record.upload.clone(), Instant::now()),
+                )));
             }
             // The backend is not skipped, because it may be about to listen.
             (failed, connect_timeout) = (Some(lease.endpoint.clone()), limit * 2);

@@ -181,6 +181,17 @@ async fn a_canary_that_refuses_connections_is_counted_as_failing() {
 }
 
 #[tokio::test]
+async fn a_connection_that_is_retried_on_another_revision_counts_against_its_own() {
+    let (_socket, refusing) = refusing_backend(2);
+    let mut proxy =
+        TestProxy::start(TEST_LIMITS, vec![route("a", "/", &[refusing, echo_backend(1).await])]).await;
+    for _ in 0..40 {
+        assert_contains(&proxy.get("a", "/", "").await, "revision: 1");
+    }
+    proxy.wait_for_traffic(|it| (it.revision, it.retried) == (2, 1)).await;
+}
+
+#[tokio::test]
 async fn a_canary_that_hangs_is_counted_before_the_request_ends() {
     let (listener, backend) = listen(2).await;
     let route = Route { canary: Some(Canary { revision: 2, percent: 100 }), ..route("a", "/", &[backend]) };

@@ -54,6 +54,7 @@ impl Command for RollbackService {
         let canary_update = service.update.as_ref().filter(|_| service.canary_weight().is_some());
         let status = UpdateStatus {
             canary: canary_update.and_then(|it| it.canary),
+            failed_revision: service.update.as_ref().and_then(|it| it.failed_revision),
             ..UpdateStatus::new(
                 UpdateState::RollbackStarted,
                 admission.now,

@@ -150,6 +150,7 @@ impl Command for UpdateService {
         let is_metadata_only = !reaches_nodes && is_metadata_revision(service, &spec);
         let is_access_only = !reaches_nodes && is_access_revision(service, &spec);
         let revision = service.revision + u64::from(reaches_nodes || is_metadata_only || is_access_only);
+        let failed_revision = service.update.as_ref().and_then(|it| it.failed_revision);
         let update = match service.update.as_ref().filter(|update| is_paused(update) && !replaces) {
             Some(paused) => {
                 let update = UpdateStatus { to_revision: revision, ..paused.clone() };
@@ -173,9 +174,9 @@ impl Command for UpdateService {
             None if spec.schedule.is_some() && spec.task.force_update == service.spec.task.force_update => {
                 service.update.clone()
             }
-            None => admission
-                .new_update_status(service, revision)
-                .map(|update| canary::with_first_step(UpdateStatus { at_once, ..update }, service, &spec)),
+            None => admission.new_update_status(service, revision).map(|update| {
+                canary::with_first_step(UpdateStatus { at_once, failed_revision, ..update }, service, &spec)
+            }),
         };
         Ok(propose_update(
             admission,
@@ -498,9 +499,12 @@ fn is_access_revision(service: &Service, spec: &ServiceSpec) -> bool {
 }
 
 /// Whether a spec with unchanged tasks resumes a paused update: an identical spec or a changed update or rollback
-/// policy does. A change of replicas, labels or ports does not.
+/// policy does, and so does ignoring its requests. A change of replicas, labels or ports does not.
 fn resumes_update(before: &ServiceSpec, spec: &ServiceSpec) -> bool {
-    *before == spelled_as(spec, before) || before.update != spec.update || before.rollback != spec.rollback
+    *before == spelled_as(spec, before)
+        || before.update != spec.update
+        || before.rollback != spec.rollback
+        || !before.readiness.ignores_requests && spec.readiness.ignores_requests
 }
 
 /// Returns the update status after a change without a new revision. A stopped service's deadline restarts.
@@ -520,7 +524,7 @@ fn resume_update(update: UpdateStatus, now: Timestamp) -> UpdateStatus {
         | UpdateState::RollbackStarted
         | UpdateState::RollbackCompleted => return update,
     };
-    UpdateStatus { state, started_at: now, fails_requests: false, ..update }
+    UpdateStatus { state, started_at: now, ..update }
 }
 
 fn ingress_ports(ports: &[PortSpec]) -> Vec<HostPort> {

@@ -13,6 +13,7 @@ use swarm_model::{
     TunnelKey,
 };
 
+use super::avoidance::{ALL_PORTS, may_avoid, remove_avoided};
 use super::versioned_table::{Recipient, VersionedTable};
 use crate::interface::{Effect, SessionId};
 
@@ -236,8 +237,19 @@ impl Mesh {
         changed
     }
 
-    pub fn avoided_ports(&self, address: Ipv4Addr) -> impl Iterator<Item = u16> {
-        self.avoided_ports.get(&address).into_iter().flatten().copied()
+    fn avoids_port(&self, address: Ipv4Addr, port: u16) -> bool {
+        self.avoided_ports.get(&address).is_some_and(|it| it.contains(&port))
+    }
+
+    /// Returns the avoided ports behind a virtual IP. Each backend has its gateway address and its address in the network.
+    pub fn avoided_network_ports(&self, backends: &[(Ipv4Addr, Ipv4Addr)]) -> BTreeSet<SocketAddrV4> {
+        let mut by_port: BTreeMap<u16, Vec<SocketAddrV4>> = BTreeMap::new();
+        for (own, address) in backends {
+            for port in self.avoided_ports.get(own).into_iter().flatten().filter(|it| **it != ALL_PORTS) {
+                by_port.entry(*port).or_default().push(SocketAddrV4::new(*address, *port));
+            }
+        }
+        by_port.into_values().filter(|it| may_avoid(it.len(), backends.len())).flatten().collect()
     }
 
     /// Records whether a backend is still waiting for its first successful health check.
@@ -323,6 +335,11 @@ impl Mesh {
         prefer(&|address| {
             traffic == TrafficPolicy::LocalOnly || !self.is_avoided(Cluster::address_block_index(address))
         });
+        remove_avoided(
+            &mut offered,
+            |it| stand_in_group(traffic, address_of(it)),
+            |it| self.avoids_port(address_of(it), ALL_PORTS),
+        );
         // An update can briefly exceed the limit that admission enforces, and nodes would then reject the whole table.
         offered.truncate(MAX_BACKENDS);
         offered
@@ -331,16 +348,9 @@ impl Mesh {
     fn port_backends(&self, protocol: Protocol, port: &PublishedPort) -> Vec<SocketAddrV4> {
         let mut offered =
             self.select_for_traffic(port.policy.traffic, port.backend_addresses(), |it| *it.ip());
-        if protocol == Protocol::Tcp && !self.avoided_ports.is_empty() {
-            let is_preferred = |it: &SocketAddrV4| self.avoided_ports(*it.ip()).all(|port| port != it.port());
-            // With local-only traffic, only a task on the same node can stand in.
-            let group = |it: &SocketAddrV4| {
-                (port.policy.traffic == TrafficPolicy::LocalOnly)
-                    .then(|| Cluster::address_block_index(*it.ip()))
-            };
-            let served: BTreeSet<_> = offered.iter().filter(|it| is_preferred(it)).map(group).collect();
-            offered.retain(|it| is_preferred(it) || !served.contains(&group(it)));
-        }
+        let is_avoided =
+            |it: &SocketAddrV4| protocol == Protocol::Tcp && self.avoids_port(*it.ip(), it.port());
+        remove_avoided(&mut offered, |it| stand_in_group(port.policy.traffic, *it.ip()), is_avoided);
         offered
     }
 
@@ -504,6 +514,11 @@ fn remove_restricted_ports(delta: &mut MeshDelta) {
         delta.ports.insert(port, None);
         delta.policies.remove(&port);
     }
+}
+
+/// With local-only traffic, only a task on the same node can stand in for another.
+fn stand_in_group(traffic: TrafficPolicy, address: Ipv4Addr) -> Option<u32> {
+    (traffic == TrafficPolicy::LocalOnly).then(|| Cluster::address_block_index(address))
 }
 
 fn port_row(number: HostPort) -> MeshRow {

@@ -9,6 +9,7 @@ use swarm_model::{
     ServiceId, ServiceSpec, SystemFields, Task, TaskStatus, UpdateState, parse_htpasswd,
 };
 
+use super::avoidance::may_avoid;
 use super::promotion;
 use crate::observed::TaskObservations;
 use crate::orchestrator::{canary, is_equivalent, newest_equivalent_revision, produces_same_tasks};
@@ -218,7 +219,10 @@ fn classify_by_ports<'t>(
         };
         list.extend(task.address.map(|ip| RouteBackend { address: SocketAddrV4::new(ip, port), revision }));
     }
-    BackendCandidates { listening: if listening.is_empty() { failing } else { listening }, not_listening }
+    if !may_avoid(failing.len(), failing.len() + listening.len()) {
+        listening.append(&mut failing);
+    }
+    BackendCandidates { listening, not_listening }
 }
 
 /// Returns the backends of a removed service that had the route, e.g. before a rename. They run until the new service

@@ -164,7 +164,7 @@ impl Leader {
         if before
             .into_iter()
             .chain([&**service])
-            .any(|it| it.update.as_ref().is_some_and(|it| it.fails_requests))
+            .any(|it| it.update.as_ref().is_some_and(|it| it.failed_revision.is_some()))
         {
             cx.store.tasks_of_service(id).for_each(|task| self.refresh_serving(task.id, cx));
         }

@@ -7,7 +7,7 @@ mod sleep;
 mod volume_orders;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use swarm_model::{
@@ -252,10 +252,10 @@ impl Dispatcher {
                 let backends = tasks.filter_map(|task| Some((task.address?, *task.networks.get(&network)?)));
                 let offered = mesh.select_backends(backends.collect(), |(own, _)| *own);
                 if !offered.is_empty() {
-                    let avoided = offered.iter().flat_map(|(own, address)| {
-                        mesh.avoided_ports(*own).map(|port| SocketAddrV4::new(*address, port))
-                    });
-                    return (offered.iter().map(|(_, address)| *address).collect(), avoided.collect());
+                    return (
+                        offered.iter().map(|(_, address)| *address).collect(),
+                        mesh.avoided_network_ports(&offered),
+                    );
                 }
                 // With no other backend, use stopping tasks: a container may need its own service while it shuts down.
                 let stopping =

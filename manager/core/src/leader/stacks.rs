@@ -19,8 +19,8 @@ use crate::admission::network::RemoveNetwork;
 use crate::admission::stack::RemoveStack;
 use crate::observed::ObservedState;
 use crate::orchestrator::{
-    StatusReason, TaskRun, adds_slots, crash_reason, has_autoscaled_minimum, is_of_update, newest_per_slot,
-    not_ready_reason, rollback_repeats_work,
+    StatusReason, TaskRun, adds_slots, crash_reason, fails_requests, has_autoscaled_minimum, is_of_update,
+    newest_per_slot, not_ready_reason, rollback_repeats_work,
 };
 use crate::placement::PlanState;
 use crate::store::{Action, Store, stack_of};
@@ -156,12 +156,29 @@ impl DeploymentCheck<'_> {
                 end(StackState::Failed, format!("{message}; the rollback also failed: {failure_reason}"))
             }
             (StackState::Deploying, DeployProgress::Failed(failure_reason)) => {
-                if *keep_failed || !has_rollback_target(stack) || self.has_slow_start(stack, store) {
+                if *keep_failed
+                    || !has_rollback_target(stack)
+                    || self.has_slow_start(stack, store)
+                    || self.has_paused_for_requests(stack, store)
+                {
                     return end(StackState::Failed, failure_reason);
                 }
                 Some(StackStep::RollBack { stack: Arc::clone(stack), failure_reason })
             }
         }
+    }
+
+    /// Whether an update has failed its requests and stays paused: it may have migrated data, or old tasks still serve.
+    fn has_paused_for_requests(&self, stack: &Stack, store: &Store) -> bool {
+        let names = stack.current_revision().into_iter().flat_map(|revision| revision.services.keys());
+        let mut paused =
+            names.filter_map(|name| store.service_by_name(name)).filter(|it| fails_requests(it, it.revision));
+        paused.any(|service| {
+            let serves = |task: &Arc<Task>| {
+                self.observed.serving.is_running(task.id) && !fails_requests(service, task.revision)
+            };
+            service.spec.keeps_data() || store.tasks_of_service(service.id).any(serves)
+        })
     }
 
     /// Whether a task of the stack is still starting. A rollback could interrupt its import or migration of data.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use swarm_model::{RequestStats, Service, Timestamp};
+use swarm_model::{RequestStats, Timestamp};
 
 /// Before a report is added, the earlier counts are scaled down to this many attempts.
 const RECENT_ATTEMPTS: f64 = 40.0;
@@ -33,7 +33,7 @@ impl Streak {
         }
     }
 
-    fn is_current(&self, now: Timestamp) -> bool {
+    pub fn is_current(&self, now: Timestamp) -> bool {
         now.since(self.last_at) < STREAK_EXPIRY
     }
 }
@@ -42,7 +42,7 @@ impl Streak {
 pub struct Responses {
     attempts: f64,
     failures: f64,
-    reported_at: Timestamp,
+    pub reported_at: Timestamp,
     pub has_responded: bool,
     /// Set while most of the recent attempts have failed.
     pub failing: Option<Streak>,
@@ -54,7 +54,9 @@ pub struct Responses {
 impl Responses {
     fn record(&mut self, report: &RequestStats, now: Timestamp) {
         let scale = RECENT_ATTEMPTS / self.attempts.max(RECENT_ATTEMPTS);
-        self.attempts = self.attempts * scale + report.response_count().saturating_add(report.retried) as f64;
+        // An open stream is not among the responses yet.
+        let attempts = report.response_count().saturating_add(report.retried).max(report.answered);
+        self.attempts = self.attempts * scale + attempts as f64;
         self.failures = self.failures * scale + report.failed_attempts() as f64;
         Streak::extend(&mut self.failing, report.failed_attempts(), now);
         self.failing.take_if(|_| self.failures * 2.0 <= self.attempts);
@@ -108,12 +110,20 @@ impl ServiceResponses {
         }
     }
 
-    /// Returns the responses of the tasks that `revision` had. They may be reported under an earlier, equivalent revision.
-    fn baseline(&self, revision: u64) -> Option<&Responses> {
-        self.revisions
-            .range(..=revision)
-            .map(|(_, it)| it)
-            .max_by_key(|it| (it.attempts >= RECENT_ATTEMPTS / 4.0, it.reported_at))
+    /// The old tasks may be reported under several revisions.
+    pub fn of_update(&self, new_revision: u64, is_old: impl Fn(u64) -> bool) -> VersionResponses {
+        let new = self.revisions.get(&new_revision).copied().unwrap_or_default();
+        let old = self
+            .revisions
+            .range(..new_revision)
+            .filter(|(revision, _)| is_old(**revision))
+            .map(|(_, it)| *it);
+        VersionResponses {
+            new,
+            old: old
+                .max_by_key(|it| (it.attempts >= RECENT_ATTEMPTS / 4.0, it.reported_at))
+                .unwrap_or_default(),
+        }
     }
 }
 
@@ -122,12 +132,4 @@ impl ServiceResponses {
 pub struct VersionResponses {
     pub new: Responses,
     pub old: Responses,
-}
-
-impl VersionResponses {
-    /// Returns `None` if the new version has had no request.
-    pub fn of_update(service: &Service, responses: &ServiceResponses) -> Option<Self> {
-        let old = responses.baseline(service.update.as_ref()?.from_revision).copied().unwrap_or_default();
-        Some(Self { new: *responses.revisions.get(&service.revision)?, old })
-    }
 }

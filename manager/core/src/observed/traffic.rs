@@ -78,7 +78,8 @@ impl Traffic {
             *in_flight = in_flight.saturating_add(concurrency_millis);
             self.responses.entry(service.id).or_default().record(revision, &requests, now);
             let is_judged = service.update.as_ref().is_some_and(|it| {
-                it.state == UpdateState::Updating || it.state == UpdateState::Paused && it.fails_requests
+                it.state == UpdateState::Updating
+                    || it.state == UpdateState::Paused && it.failed_revision.is_some()
             });
             sampled.extend(
                 (self.add_canary_sample(service, revision, &requests, now) || is_judged)

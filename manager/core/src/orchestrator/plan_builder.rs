@@ -19,7 +19,7 @@ pub(super) struct PlanBuilder<'i> {
     pub responses: Option<VersionResponses>,
     /// Whether any revision of the service is a sidecar.
     pub is_sidecar: bool,
-    leader_since: Timestamp,
+    pub leader_since: Timestamp,
     plan: ServicePlan,
     removed_count: usize,
     new_task_id: &'i mut dyn FnMut() -> TaskId,

@@ -181,6 +181,15 @@ pub(crate) fn is_equivalent(service: &Service, revision: u64) -> bool {
             && service.revisions.get(&revision).is_some_and(|spec| produces_same_tasks(spec, &service.spec))
 }
 
+/// Whether both revisions are stored and produce the same tasks.
+pub(crate) fn has_same_tasks(service: &Service, one: u64, other: u64) -> bool {
+    service
+        .revisions
+        .get(&one)
+        .zip(service.revisions.get(&other))
+        .is_some_and(|(a, b)| produces_same_tasks(a, b))
+}
+
 /// Whether the update monitors the tasks of `revision` as its own. Access rules that are added during an update get a
 /// new revision, but the tasks that the update has already started still belong to it.
 pub(crate) fn is_of_update(service: &Service, revision: u64) -> bool {

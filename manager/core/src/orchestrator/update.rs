@@ -182,7 +182,7 @@ fn try_complete(
     Some(UpdateTransition::Status(UpdateStatus {
         state: if rolled_back { UpdateState::RollbackCompleted } else { UpdateState::Completed },
         completed_at: Some(builder.now),
-        fails_requests: false,
+        failed_revision: None,
         canary: None,
         message,
         ..status.clone()
@@ -197,7 +197,7 @@ fn paused_status(
 ) -> UpdateStatus {
     UpdateStatus {
         state: UpdateState::Paused,
-        fails_requests: progress.fails_requests,
+        failed_revision: progress.failed_revision.or(status.failed_revision),
         message: legacy_text::update_paused_message(failure, &target.service.spec.name),
         ..status.clone()
     }
@@ -221,7 +221,7 @@ fn rollback_transition(
     }
     let status = UpdateStatus {
         at_once: status.at_once,
-        fails_requests: progress.fails_requests,
+        failed_revision: progress.failed_revision.or(status.failed_revision),
         canary: status.canary,
         ..UpdateStatus::new(
             UpdateState::RollbackStarted,

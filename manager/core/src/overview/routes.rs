@@ -1,9 +1,15 @@
-//! Routes whose requests the proxy itself mostly fails, or that get no response. The application's own 5xx responses do not count.
+//! Routes whose requests the proxy itself mostly fails, or that get no response. The application's own 5xx responses
+//! are only a notice.
+
+use std::time::Duration;
 
 use swarm_model::{Service, Timestamp};
 
 use super::view::{Problem, Remedy, Subject};
 use crate::views::LeaderView;
+
+const MIN_NOTICED_ERRORS: u64 = 8;
+const MIN_NOTICED_PERIOD: Duration = Duration::from_secs(10);
 
 /// Returns one problem for each service with failing routes. A stopped service is not expected to respond.
 pub(super) fn route_problems<'a>(
@@ -64,5 +70,35 @@ fn route_problem(view: &LeaderView<'_>, service: &Service, now: Timestamp) -> Op
             since,
             cause,
         )
+    })
+}
+
+/// Returns a notice for each service that answers most requests with its own server errors, unless that is intended.
+pub(super) fn error_notices<'a>(
+    view: &'a LeaderView<'_>,
+    now: Timestamp,
+) -> impl Iterator<Item = Problem> + 'a {
+    view.observed.traffic.responses.iter().filter_map(move |(id, responses)| {
+        let streak = responses.total.failing.filter(|it| {
+            it.is_current(now)
+                && it.count >= MIN_NOTICED_ERRORS
+                && it.last_at.since(it.since) >= MIN_NOTICED_PERIOD
+        })?;
+        let service = view.store.service(*id).filter(|it| {
+            !it.spec.readiness.ignores_requests && view.observed.serving.running_count(*id) > 0
+        })?;
+        let (name, (failed, attempts)) = (&service.spec.name, responses.total.counts());
+        let cause = format!("{failed} of the last {attempts} requests through its routes got a server error");
+        route_problem(view, service, now).is_none().then(|| Problem {
+            is_warning: true,
+            remedies: vec![Remedy::on_any_host(format!("swarmctl service logs --tail 50 {name}"))],
+            ..Problem::new(
+                format!("errors {id}"),
+                Subject::service(*id, name),
+                "most requests fail",
+                streak.since,
+                cause,
+            )
+        })
     })
 }

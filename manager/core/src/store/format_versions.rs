@@ -335,7 +335,7 @@ structs! {
     UpdateStatus {
         state, started_at, completed_at, message, from_revision, to_revision, #[since(6, "image build --deploy")] at_once,
         #[since(13, "--canary")] canary,
-        #[since(15, "")] fails_requests
+        #[since(15, "")] failed_revision
     }
     DataOwner { node, epoch }
 }

@@ -29,6 +29,8 @@ pub struct Clients {
     pub hung_revision: Option<u64>,
     /// Whether retries hide the failures from the clients.
     pub retries: bool,
+    /// Whether each request comes with ten streams that stay open.
+    pub opens_streams: bool,
     /// The backends that the proxies report as ejected.
     pub ejected: Vec<Ipv4Addr>,
     /// The revision that gets every request, as if the other revision were down.
@@ -105,7 +107,8 @@ impl Clients {
         let per_mille = if self.failing_revision == Some(revision) { 200 } else { self.errors_per_mille };
         let fails =
             revision == 0 || self.broken_revision == Some(revision) || world.random(0..1_000) < per_mille;
-        let mut response = RequestStats::default();
+        let mut response =
+            RequestStats { answered: u64::from(self.opens_streams) * 10, ..RequestStats::default() };
         if self.hung_revision == Some(revision) {
             return RequestStats { late: 1, unanswered: 1, ..response };
         } else if fails && self.retries {

@@ -154,6 +154,7 @@ fn a_route_is_a_problem_while_the_proxy_fails_its_requests() {
     let mut world = running_cluster(&spec, 3);
     fail_requests(&mut world, 15, 0);
     assert_eq!(problems_after(&mut world, 0), NO_PROBLEMS, "the application's errors do not count");
+    assert_eq!(overview(&mut world).notices[0].state, "most requests fail");
     let recoveries: [&dyn Fn(&mut TestWorld); 4] = [
         &|world| Clients::default().run_for(world, 10),
         &|world| world.run_for(Duration::from_secs(60)),

@@ -8,12 +8,13 @@ use swarm_manager_core::api::CreateNetwork;
 use swarm_manager_core::interface::TaskMemory;
 use swarm_model::{
     AgentMessage, CanaryPolicy, FailingCheck, FailureAction, NetworkSpec, PortMode, PortSpec, ServiceSpec,
-    Task, TaskStatus, UpdateOrder, UpdateState,
+    StackState, Task, TaskStatus, UpdateOrder, UpdateState,
 };
 use swarm_sim::script::{Clients, TestWorld, specs};
 
 use crate::canaries::running_tags;
 use crate::overview::overview;
+use crate::stacks;
 
 fn web(replicas: u32) -> ServiceSpec {
     let mut spec = specs::routed("web", replicas, "/");
@@ -79,17 +80,17 @@ fn an_ejection_is_a_notice_and_affects_only_its_port_and_a_third_of_the_tasks() 
 }
 
 #[test]
-fn a_failing_check_stops_connections_to_its_port_unless_all_tasks_fail_it() {
-    let (mut world, tasks) = serving(&web(3), 1);
-    let port = web(3).routes[0].port;
+fn a_failing_check_stops_connections_to_its_port_unless_nearly_all_tasks_fail_it() {
+    let (mut world, tasks) = serving(&web(4), 1);
+    let port = web(4).routes[0].port;
     for (count, failing_check, expected) in [
-        (1, Some(FailingCheck::Port(port)), [2, 2, 3, 2, 3]),
-        (1, Some(FailingCheck::Port(port + 1)), [3, 3, 2, 3, 2]),
-        (1, Some(FailingCheck::AllPorts), [2; 5]),
-        (3, Some(FailingCheck::AllPorts), [3; 5]),
-        // For a virtual IP, the node applies the last resort.
-        (3, Some(FailingCheck::Port(port)), [3, 3, 3, 0, 3]),
-        (3, None, [3; 5]),
+        (1, Some(FailingCheck::Port(port)), [3, 3, 4, 3, 4]),
+        (2, Some(FailingCheck::Port(port + 1)), [4, 4, 2, 4, 2]),
+        (2, Some(FailingCheck::AllPorts), [2; 5]),
+        (2, None, [4; 5]),
+        (3, Some(FailingCheck::AllPorts), [4; 5]),
+        (3, Some(FailingCheck::Port(port)), [4; 5]),
+        (4, Some(FailingCheck::Port(port)), [4; 5]),
     ] {
         for task in &tasks[..count] {
             let status =
@@ -201,6 +202,8 @@ fn a_release_that_fails_its_requests_fails_by_its_failure_action() {
 fn a_warm_up_a_shared_fault_a_minority_of_failures_and_a_maintenance_page_fail_no_update() {
     for (ignores_requests, warm_up_seconds, mut clients) in [
         (false, 7, Clients::default()),
+        (false, 2, Clients { only_revision: Some(1), ..Clients::default() }),
+        (false, 0, Clients { broken_revision: Some(2), opens_streams: true, ..Clients::default() }),
         (false, 0, Clients { errors_per_mille: 1_000, ..Clients::default() }),
         (false, 0, Clients { failing_revision: Some(2), ..Clients::default() }),
         (true, 0, bad_release(0)),
@@ -215,15 +218,33 @@ fn a_warm_up_a_shared_fault_a_minority_of_failures_and_a_maintenance_page_fail_n
 }
 
 #[test]
-fn a_failing_release_with_data_is_paused_and_completes_when_it_recovers() {
-    let mut spec = web(1);
+fn a_failing_release_with_data_is_paused_with_its_stack_and_completes_when_it_recovers() {
+    let (mut world, mut spec) = (TestWorld::with_agents(1, 1, 1), specs::routed("shop_web", 1, "/"));
     (spec.task.container.mounts, spec.update.monitor) =
-        (vec![specs::volume_mount("data", "/data")], Duration::from_secs(5));
-    let (mut world, _) = serving(&spec, 1);
-    world.update(specs::with_image(&spec, "2"));
-    assert_eq!(finish_update(&mut world, &mut bad_release(0)), UpdateState::Paused);
+        (vec![specs::volume_mount("shop_data", "/data")], Duration::from_secs(5));
+    stacks::deploy_and_wait(&mut world, &specs::stack("shop", &[&spec]));
     Clients::default().run_for(&mut world, 3);
-    assert_eq!(world.update_state("web"), Some(UpdateState::Completed));
+    stacks::deploy(&mut world, &specs::stack("shop", &[&specs::with_image(&spec, "2")]));
+    bad_release(0).run_for(&mut world, 40);
+    assert_eq!(
+        (world.update_state("shop_web"), &*running_tags(&mut world, "shop_web")),
+        (Some(UpdateState::Paused), "2")
+    );
+    Clients::default().run_for(&mut world, 3);
+    stacks::wait_for(&mut world, StackState::Done);
+}
+
+#[test]
+fn an_update_of_a_visited_site_waits_a_limited_time_for_requests_to_its_first_task() {
+    let mut spec = web(3);
+    spec.update.monitor = Duration::from_secs(5);
+    let ((mut world, _), mut clients) =
+        (serving(&spec, 1), Clients { only_revision: Some(1), ..Clients::default() });
+    world.update(specs::with_image(&spec, "2"));
+    for tags in ["1 1 2", "2 2 2"] {
+        clients.run_for(&mut world, 15);
+        assert_eq!(running_tags(&mut world, "web"), tags);
+    }
 }
 
 #[test]
@@ -234,4 +255,48 @@ fn retries_do_not_hide_a_bad_canary() {
     world.update(specs::with_image(&spec, "2"));
     let mut clients = Clients { failing_revision: Some(2), retries: true, ..Clients::default() };
     assert_eq!(finish_update(&mut world, &mut clients), UpdateState::RollbackCompleted);
+}
+
+#[test]
+fn a_new_leader_and_an_earlier_bad_release_do_not_let_a_bad_release_pass() {
+    let mut spec = web(1);
+    spec.update.monitor = Duration::from_secs(5);
+    for changes_leader in [true, false] {
+        let (mut world, _) = serving(&spec, 3);
+        for revision in [2, 4].into_iter().take(if changes_leader { 1 } else { 2 }) {
+            let mut clients =
+                Clients { only_revision: Some(revision), errors_per_mille: 1_000, ..Clients::default() };
+            world.update(specs::with_image(&spec, &revision.to_string()));
+            clients.run_for(&mut world, 8);
+            if changes_leader {
+                world.change_leader();
+                world.run_for(Duration::from_secs(2));
+            }
+            assert_eq!(finish_update(&mut world, &mut clients), UpdateState::RollbackCompleted);
+        }
+    }
+}
+
+#[test]
+fn the_tasks_of_a_failed_release_get_traffic_again_only_if_their_requests_are_ignored() {
+    let mut spec = web(3);
+    (spec.update.failure_action, spec.update.monitor) = (FailureAction::Pause, Duration::from_secs(5));
+    let mut ignoring = spec.clone();
+    ignoring.readiness.ignores_requests = true;
+    for (next, backends) in
+        [(Some(specs::with_image(&spec, "3")), 2), (None, 2), (Some(specs::with_image(&ignoring, "2")), 3)]
+    {
+        let ((mut world, _), mut clients) = (serving(&spec, 1), bad_release(0));
+        world.update(specs::with_image(&spec, "2"));
+        assert_eq!(finish_update(&mut world, &mut clients), UpdateState::Paused);
+        world.delay_starts(Duration::from_secs(10));
+        match next {
+            Some(next) => world.update(next),
+            None => world.roll_back("web", None).unwrap(),
+        };
+        clients.run_for(&mut world, 3);
+        assert_eq!(backend_counts(&world), [backends; 5]);
+        assert_ne!(finish_update(&mut world, &mut clients), UpdateState::Paused);
+        assert_eq!(backend_counts(&world), [3; 5]);
+    }
 }

@@ -14,6 +14,7 @@ use swarm_model::{
 };
 
 use super::Dispatcher;
+use crate::dispatcher::avoidance::ALL_PORTS;
 use crate::dispatcher::{DRAIN_TIMEOUT, ingress_ports};
 use crate::leader::Context;
 use crate::observed::{Backend, FallbackBackend, ObservedState};
@@ -179,7 +180,7 @@ impl Dispatcher {
 /// A task that is not healthy is a last resort on all its ports.
 fn is_healthy(task: &Task, observed: &ObservedState, store: &Store) -> bool {
     let status = observed.tasks.get(task.id).map(|it| &it.status);
-    !status.is_some_and(|it| it.has_missing_port() || it.failing_check == Some(FailingCheck::AllPorts))
+    !status.is_some_and(|it| it.has_missing_port())
         && !observed.tasks.is_unhealthy(task.id)
         && !store.service(task.service).is_some_and(|service| fails_requests(service, task.revision))
 }
@@ -191,10 +192,10 @@ fn avoided_ports(task: &Task, observed: &ObservedState, store: &Store) -> BTreeS
         it.reason != EjectionReason::Slow || service.spec.session_affinity == SessionAffinity::None
     });
     let mut ports: BTreeSet<u16> = ejections.map(|it| it.address.port()).collect();
-    if let Some(FailingCheck::Port(port)) = observed.tasks.get(task.id).and_then(|it| it.status.failing_check)
-    {
-        ports.insert(port);
-    }
+    ports.extend(observed.tasks.get(task.id).and_then(|it| it.status.failing_check).map(|it| match it {
+        FailingCheck::AllPorts => ALL_PORTS,
+        FailingCheck::Port(port) => port,
+    }));
     // Connections with the PROXY protocol reach their port through a relay.
     for port in service.ports.iter().filter(|it| it.proxy_protocol) {
         ports.extend(ports.contains(&port.target).then(|| port.backend_port()));

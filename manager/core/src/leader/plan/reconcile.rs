@@ -53,13 +53,6 @@ impl Planner {
             Some(known) => known.dirty.iter().flat_map(|slot| store.tasks_of_slot(id, *slot)).collect(),
         };
         let capacity = CapacityCheck::new(&self.state.scheduler, store, &record.service);
-        // Before this format, a service could not opt out of the check of its requests.
-        let responses = draft
-            .observed
-            .traffic
-            .responses
-            .get(&id)
-            .filter(|_| store.state_format() >= swarm_model::Ejection::FORMAT);
         let view = ServiceInput {
             service: &record.service,
             removed: record.removed,
@@ -71,7 +64,7 @@ impl Planner {
             spread_labels: spread_labels(&record.service, &tasks, store),
             has_sidecar_data: store.has_sidecar_data(&record.service.spec),
             canary_sample: draft.observed.traffic.canary_sample(id).copied(),
-            responses: responses.and_then(|it| VersionResponses::of_update(&record.service, it)),
+            responses: version_responses(&record.service, draft),
         };
         debug_assert!(self.omitted_slots_are_clean(&view, draft), "a dirty slot of service {id} was skipped");
         let slots = tasks.iter().map(|task| task.slot).collect();
@@ -176,6 +169,14 @@ impl Planner {
         let primary = primary_state(draft.observed, task, &record.service, store);
         TaskInput { task, observed, node, volume_location, unleased_since, capacity, primary_state: primary }
     }
+}
+
+/// Returns `None` before the state format in which a service can opt out of the check of its requests.
+fn version_responses(service: &Service, draft: &PlanDraft<'_>) -> Option<VersionResponses> {
+    let update =
+        service.update.as_ref().filter(|_| draft.store.state_format() >= swarm_model::Ejection::FORMAT)?;
+    let is_old = |revision| orchestrator::has_same_tasks(service, revision, update.from_revision);
+    Some(draft.observed.traffic.responses.get(&service.id)?.of_update(service.revision, is_old))
 }
 
 /// Returns a forced update with the current spec, if an updated dependency requires the service to restart.

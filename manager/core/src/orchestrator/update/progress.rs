@@ -19,8 +19,8 @@ pub(in crate::orchestrator) struct UpdateProgress {
     /// The indices of the slots that are still to be replaced.
     pub waiting_slots: Vec<usize>,
     pub has_running_old_task: bool,
-    /// Whether a slot has failed because the new version fails most requests.
-    pub fails_requests: bool,
+    /// The new revision, if a slot has failed because it fails most requests.
+    pub failed_revision: Option<u64>,
     /// The revision of the old tasks, if every slot still runs an old task and all have the same revision.
     pub serving_revision: Option<u64>,
     total: usize,
@@ -88,14 +88,20 @@ impl UpdateProgress {
             && (!adds_slots(&target.service) || has_autoscaled_minimum(&target.service, others.len()));
         progress.ignored_slots = if ignores_vacant { vacant.len() } else { 0 };
         let has_old_task = slots.iter().any(|slot| old(slot).is_some());
-        let verdict = request_check::judge(target, has_old_task, builder);
+        let new_since = others
+            .iter()
+            .filter_map(|(.., stage)| if let SlotStage::Running(since) = stage { Some(*since) } else { None })
+            .min();
+        let verdict = new_since
+            .map(|since| request_check::judge(target, since, has_old_task, builder))
+            .unwrap_or_default();
         // The new version may have migrated data that the old one cannot read.
-        let must_stay = target.service.spec.keeps_data() && !has_old_task;
+        let must_stay = target.service.spec.keeps_data();
         for (index, slot, stage) in others {
             let stage = match (stage, &verdict) {
                 (SlotStage::Running(_), RequestVerdict::Undecided) => SlotStage::Started,
                 (SlotStage::Running(_), RequestVerdict::Failed(reason)) => {
-                    progress.fails_requests = true;
+                    progress.failed_revision = Some(target.revision());
                     if must_stay {
                         SlotStage::LeftRunning(reason.clone())
                     } else {
