@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use swarm_model::EjectionReason;
 use tokio::net::UnixStream;
 use tokio::net::unix::OwnedWriteHalf;
 use tokio::sync::{Notify, mpsc};
@@ -250,11 +251,19 @@ impl AgentControl {
             let mut revisions = meter.take_traffic(now, period);
             if let Some(balancer) = self.balancers.get(key) {
                 for (revision, ejection) in balancer.lock().ejections(now) {
-                    revisions
+                    let traffic = revisions
                         .entry(revision)
-                        .or_insert_with(|| Traffic { revision, ..Traffic::default() })
-                        .ejections
-                        .push(ejection);
+                        .or_insert_with(|| Traffic { revision, ..Traffic::default() });
+                    traffic.ejections.push(ejection);
+                    // The requests that are stuck on a hung replica are no demand for the autoscaler.
+                    let hung = self
+                        .endpoints
+                        .get(&ejection.address)
+                        .filter(|_| ejection.reason == EjectionReason::Hung);
+                    let stuck: usize = hung
+                        .map_or(0, |it| (0..self.shared.threads).map(|thread| it.in_flight(thread)).sum());
+                    traffic.concurrency_millis =
+                        traffic.concurrency_millis.saturating_sub(stuck as u64 * 1_000);
                 }
             }
 

@@ -7,6 +7,7 @@
 //! With `DATABASE=HOST:PORT`, each request resolves that name and succeeds only if a request to it does.
 //! `DATABASE_TIMEOUT` sets the timeout of that request, in seconds.
 
+use std::hash::{BuildHasher, RandomState};
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream, ToSocketAddrs, UdpSocket};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -21,7 +22,6 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 static STOPPING: AtomicBool = AtomicBool::new(false);
 static OPEN_CONNECTIONS: AtomicUsize = AtomicUsize::new(0);
-static REQUEST_COUNT: AtomicUsize = AtomicUsize::new(0);
 
 pub fn run(port: u16) -> Result<(), String> {
     catch_signals();
@@ -176,10 +176,9 @@ fn is_database_down() -> bool {
     address.and_then(request).inspect_err(|error| eprintln!("{database}: {error}")).is_err()
 }
 
-/// Whether this request is among the `FAIL_PERCENT` that fail. Failures are spread evenly over the requests.
+/// Whether this request is among the `FAIL_PERCENT` that fail. A fixed pattern would line up with round robin.
 fn should_fail() -> bool {
-    let percent = number_variable("FAIL_PERCENT").unwrap_or(0);
-    REQUEST_COUNT.fetch_add(1, Ordering::Relaxed) as u64 % 100 * percent % 100 < percent
+    number_variable("FAIL_PERCENT").is_some_and(|percent| RandomState::new().hash_one(0) % 100 < percent)
 }
 
 /// Returns `host=… version=… node=…`, from the host name and the service's environment variables.

@@ -36,6 +36,10 @@ impl Attempt {
         Self { route, thread, choice, upload, waits_since: now, last_outcome: None }
     }
 
+    pub fn late_after(&self) -> Duration {
+        self.choice.late_after
+    }
+
     /// Returns the output of `future`, or `None` once the attempt is late.
     pub async fn until_late<F: Future>(&mut self, future: Pin<&mut F>) -> Option<F::Output> {
         if self.last_outcome.is_some() {

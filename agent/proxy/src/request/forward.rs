@@ -1,7 +1,7 @@
-//! Gets a response from a backend: waits for a usable one, connects, retries and enforces the route's timeout.
+//! Gets a response from a backend: waits for a usable one, connects and retries.
 
 use std::io;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -9,20 +9,19 @@ use http::header::{CONTENT_LENGTH, HOST, TRANSFER_ENCODING};
 use http::uri::{PathAndQuery, Scheme};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
 use hyper::body::{Body, Incoming};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
 use super::attempt::Attempt;
+use super::deadlines::{await_connection, await_response};
 use super::headers::remove_hop_by_hop;
 use super::record::{RequestRecord, has_grpc_error};
 use super::response::LocalAnswer;
 use super::wake;
 use crate::balance::RequestClass;
-use crate::client::Client;
 use crate::endpoint::{BackendLease, Endpoint};
 use crate::interim::InterimSender;
 use crate::routing::{Affinity, Route};
-use crate::upload::{Upload, UploadProgress};
+use crate::upload::Upload;
 
 /// The maximum number of times that a request is sent. Failed connection attempts do not count.
 const MAX_SEND_ATTEMPTS: u32 = 3;
@@ -222,86 +221,4 @@ fn copy_head(request: &Request<Upload>) -> Request<Upload> {
     *copy.method_mut() = request.method().clone();
     *copy.headers_mut() = request.headers().clone();
     copy
-}
-
-/// Awaits a connection. A late trial gives up, because nothing was sent yet and another backend can take any request.
-async fn await_connection(
-    connecting: impl Future<Output = io::Result<()>>,
-    attempt: &mut Attempt,
-) -> io::Result<()> {
-    let mut connecting = pin!(connecting);
-    let connected = match attempt.until_late(connecting.as_mut()).await {
-        Some(connected) => connected,
-        None if attempt.try_retry(RequestClass::Repeatable, false) => Err(io::ErrorKind::TimedOut.into()),
-        None => connecting.await,
-    };
-    connected.inspect_err(|_| attempt.record_failure())
-}
-
-/// Awaits the response headers. Returns `None` for a late trial that must be repeated.
-async fn await_response<F: Future>(
-    mut response: Pin<&mut F>,
-    attempt: &mut Attempt,
-    class: RequestClass,
-    route: &Route,
-    record: &mut RequestRecord,
-) -> Result<Option<F::Output>, StatusCode> {
-    let (turn, upload, limits) = (record.turn.take(), record.upload.as_deref(), &record.client.shared.limits);
-    let limit = Duration::from_millis(route.spec.timeout_ms);
-    let timed = pin!(await_with_timeout(response.as_mut(), limit, limits.stall_timeout, upload));
-    let mut timed = pin!(await_counting_stall(timed, turn, route, &record.client, record.revision()));
-    let result = match attempt.until_late(timed.as_mut()).await {
-        Some(result) => result,
-        None if attempt.try_retry(class, false) => return Ok(None),
-        None => match attempt.until_unanswered(timed.as_mut(), limits.slow_response_after).await {
-            Some(result) => result,
-            None => timed.await,
-        },
-    };
-    if result.as_ref().is_err_and(StatusCode::is_server_error) {
-        attempt.record_failure();
-    }
-    result.map(Some)
-}
-
-/// Awaits `response`, and ends the request's `turn`. On a route with a canary, counts the response as stalled once it
-/// is slow, since it may never finish.
-async fn await_counting_stall<F: Future>(
-    mut response: Pin<&mut F>,
-    turn: Option<OwnedSemaphorePermit>,
-    route: &Route,
-    client: &Client,
-    revision: u64,
-) -> F::Output {
-    if let Some(_turn) = turn
-        && let Ok(response) = timeout(wake::MAX_TURN, response.as_mut()).await
-    {
-        return response;
-    }
-    if route.spec.canary.is_some() {
-        match timeout(client.shared.limits.slow_response_after, response.as_mut()).await {
-            Ok(response) => return response,
-            Err(_) => route.meter.count_stalled(client.thread_index, revision),
-        }
-    }
-    response.await
-}
-
-/// Waits for `response` until `limit` after the end of the upload. The upload may pause for at most `stall` at a time.
-async fn await_with_timeout<T>(
-    response: impl Future<Output = T>,
-    limit: Duration,
-    stall: Duration,
-    upload: Option<&UploadProgress>,
-) -> Result<T, StatusCode> {
-    let Some(upload) = upload else {
-        return timeout(limit, response).await.map_err(|_| StatusCode::GATEWAY_TIMEOUT);
-    };
-    let (mut response, sent_at) = (pin!(response), Instant::now());
-    loop {
-        let remaining = upload.remaining_time(sent_at, limit, stall)?;
-        if let Ok(response) = timeout(remaining.min(limit), response.as_mut()).await {
-            return Ok(response);
-        }
-    }
 }

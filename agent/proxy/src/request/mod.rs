@@ -8,6 +8,7 @@ mod response;
 mod upgrade;
 
 mod caching;
+mod deadlines;
 mod forward;
 mod headers;
 mod wake;

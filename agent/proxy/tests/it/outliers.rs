@@ -32,7 +32,8 @@ async fn bad_backend(response: Option<&'static str>) -> (Backend, Arc<AtomicUsiz
 async fn check_ejection(response: Option<&'static str>, hides_trials: bool) {
     let (bad, count) = bad_backend(response).await;
     let mut routes = vec![route("a", "/", &[bad, echo_backend(1).await])];
-    let mut proxy = TestProxy::start(TEST_LIMITS, routes.clone()).await;
+    let mut proxy =
+        TestProxy::start(Limits { slow_response_after: SHORT_TIMEOUT, ..TEST_LIMITS }, routes.clone()).await;
     let (ejection, mut clients) = (std::cell::Cell::new(None), std::collections::VecDeque::new());
     with_timeout(async {
         while ejection.get().is_none() {
@@ -47,6 +48,9 @@ async fn check_ejection(response: Option<&'static str>, hides_trials: bool) {
         (ejection.address, ejection.reason == EjectionReason::Errors),
         (bad.address, response.is_some())
     );
+    // The requests that still wait for the ejected backend are not reported as load.
+    proxy.wait_for_traffic(|it| it.concurrency_millis == 0).await;
+    assert!(response.is_some() || proxy.proxy_errors == 0);
     routes.push(route("b", "/", &[]));
     proxy.set_routes(routes).await;
     let before = count.load(SeqCst);

@@ -156,11 +156,11 @@ impl DeploymentCheck<'_> {
                 end(StackState::Failed, format!("{message}; the rollback also failed: {failure_reason}"))
             }
             (StackState::Deploying, DeployProgress::Failed(failure_reason)) => {
-                if *keep_failed
-                    || !has_rollback_target(stack)
-                    || self.has_slow_start(stack, store)
-                    || self.has_paused_for_requests(stack, store)
-                {
+                if self.stays_after_failed_requests(stack, store) {
+                    // The advice to roll back one service would leave the stack failed.
+                    return end(StackState::Failed, legacy_text::pause_cause(&failure_reason).to_owned());
+                }
+                if *keep_failed || !has_rollback_target(stack) || self.has_slow_start(stack, store) {
                     return end(StackState::Failed, failure_reason);
                 }
                 Some(StackStep::RollBack { stack: Arc::clone(stack), failure_reason })
@@ -168,16 +168,23 @@ impl DeploymentCheck<'_> {
         }
     }
 
-    /// Whether an update has failed its requests and stays paused: it may have migrated data, or old tasks still serve.
-    fn has_paused_for_requests(&self, stack: &Stack, store: &Store) -> bool {
+    /// Whether an update has failed its requests, but the stack is not rolled back: the update is paused while old tasks
+    /// serve, or the requests may have failed because an updated service is migrating its data.
+    fn stays_after_failed_requests(&self, stack: &Stack, store: &Store) -> bool {
         let names = stack.current_revision().into_iter().flat_map(|revision| revision.services.keys());
-        let mut paused =
-            names.filter_map(|name| store.service_by_name(name)).filter(|it| fails_requests(it, it.revision));
-        paused.any(|service| {
+        let services = names.filter_map(|name| store.service_by_name(name));
+        let mut updated = services.filter_map(|it| {
+            Some((it, it.update.as_ref().filter(|it| it.started_at >= stack.status.since)?))
+        });
+        let may_migrate = updated.clone().any(|(service, _)| service.spec.keeps_data());
+        updated.any(|(service, update)| {
             let serves = |task: &Arc<Task>| {
                 self.observed.serving.is_running(task.id) && !fails_requests(service, task.revision)
             };
-            service.spec.keeps_data() || store.tasks_of_service(service.id).any(serves)
+            let is_rolled_back = update.failed_revision == Some(update.from_revision);
+            is_rolled_back && may_migrate
+                || fails_requests(service, service.revision)
+                    && (may_migrate || store.tasks_of_service(service.id).any(serves))
         })
     }
 

@@ -182,7 +182,7 @@ fn try_complete(
     Some(UpdateTransition::Status(UpdateStatus {
         state: if rolled_back { UpdateState::RollbackCompleted } else { UpdateState::Completed },
         completed_at: Some(builder.now),
-        failed_revision: None,
+        failed_revision: status.failed_revision.filter(|_| rolled_back),
         canary: None,
         message,
         ..status.clone()

@@ -32,7 +32,8 @@ fn repository_files_match_compose_semantics() {
     let directory = tempfile::tempdir().unwrap();
     let mut files = vec![repository().join("deploy/examples/shop/compose.yaml")];
     files.extend(crate::cases::write_all(directory.path()));
-    let outcome = compare_all(&files, |file, variables, form| run_compose(&program, file, variables, form));
+    let outcome =
+        compare_all(runs_of(&files), |file, variables, form| run_compose(&program, file, variables, form));
     let differences = &outcome.differences;
     assert_eq!(differences.len(), JSON_DEFECTS.len(), "{}", differences.join("\n"));
     for (found, (case, known)) in differences.iter().zip(JSON_DEFECTS) {
@@ -47,11 +48,15 @@ fn repository_files_match_compose_semantics() {
 fn real_applications_match_compose_semantics() {
     let Some(files) = real_applications() else { return };
     let Some(program) = compose_binary() else { return };
+    let mut runs = runs_of(&files);
+    // The two runs of a file without variables load the same model, and the other files cover the JSON form.
+    runs.retain(|(_, variables, form)| matches!(form, OutputFormat::Yaml) || !variables.is_empty());
+    let count = runs.len();
     let Comparison { accepted, differences } =
-        compare_all(&files, |file, variables, form| run_compose_cached(&program, file, variables, form));
+        compare_all(runs, |file, variables, form| run_compose_cached(&program, file, variables, form));
     assert!(differences.is_empty(), "{} runs differ:\n{}", differences.len(), differences.join("\n"));
-    // Each file has two runs. A Compose binary that rejects everything must not count as agreement.
-    assert!(accepted >= files.len(), "Compose accepted only {accepted} runs of {} files", files.len());
+    // A Compose binary that rejects everything must not count as agreement.
+    assert!(accepted * 2 >= count, "Compose accepted only {accepted} of {count} runs");
 }
 
 type ComposeResult = Result<String, String>;
@@ -61,16 +66,22 @@ struct Comparison {
     differences: Vec<String>,
 }
 
-/// Compares each file twice: as YAML with no variables set, and as JSON with all variables set.
-fn compare_all(
-    files: &[PathBuf],
-    compose: impl Fn(&Path, &Variables, OutputFormat) -> ComposeResult + Sync,
-) -> Comparison {
+type Run<'a> = (&'a PathBuf, Variables, OutputFormat);
+
+/// Returns two runs of each file: as YAML with no variables set, and as JSON with all variables set.
+fn runs_of(files: &[PathBuf]) -> Vec<Run<'_>> {
     let mut runs = Vec::new();
     for file in files {
         runs.push((file, Variables::new(), OutputFormat::Yaml));
         runs.push((file, sample_variables(&std::fs::read_to_string(file).unwrap()), OutputFormat::Json));
     }
+    runs
+}
+
+fn compare_all(
+    runs: Vec<Run<'_>>,
+    compose: impl Fn(&Path, &Variables, OutputFormat) -> ComposeResult + Sync,
+) -> Comparison {
     let count = runs.len();
     let (open, results) = (Mutex::new(runs.into_iter()), Mutex::new(BTreeMap::new()));
     let next = || open.lock().unwrap().next();
@@ -96,7 +107,7 @@ fn compare_all(
         .filter_map(|(run, (_, difference))| Some(format!("{run}: {}", difference.as_ref()?)))
         .collect();
     let accepted = results.values().filter(|(accepted, _)| *accepted).count();
-    println!("{} files, {count} runs, {accepted} accepted by Compose", files.len());
+    println!("{count} runs, {accepted} accepted by Compose");
     Comparison { accepted, differences }
 }
 

@@ -300,3 +300,18 @@ fn the_tasks_of_a_failed_release_get_traffic_again_only_if_their_requests_are_ig
         assert_eq!(backend_counts(&world), [3; 5]);
     }
 }
+
+#[test]
+fn failed_requests_do_not_roll_back_another_service_that_may_be_migrating_its_data() {
+    let (mut world, mut web) = (TestWorld::with_agents(1, 1, 1), specs::routed("shop_web", 2, "/"));
+    let db = specs::with_volumes("shop_db", 1, &["shop_data"]);
+    web.update.monitor = Duration::from_secs(5);
+    stacks::deploy_and_wait(&mut world, &specs::stack("shop", &[&web, &db]));
+    stacks::deploy(
+        &mut world,
+        &specs::stack("shop", &[&specs::with_image(&web, "2"), &specs::with_image(&db, "2")]),
+    );
+    bad_release(0).run_for(&mut world, 30);
+    stacks::wait_for(&mut world, StackState::Failed);
+    assert_eq!(["shop_web", "shop_db"].map(|name| running_tags(&mut world, name)), ["1 1", "2"]);
+}

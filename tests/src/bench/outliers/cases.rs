@@ -56,6 +56,14 @@ pub fn groups() -> Vec<Vec<Case>> {
         };
         groups.extend(faults.chunks(4 / bad as usize).map(|it| it.iter().copied().map(with_fault).collect()));
     }
+    // Without GET requests, visitors see the failures of a replica on probation.
+    let only_posts = |it: &Case| Case {
+        name: format!("{}_post", it.name),
+        flags: it.flags.clone(),
+        other: |_| Some(Request::Post),
+        ..*it
+    };
+    groups.push(groups[1].iter().map(only_posts).collect());
     // A rate of 30% needs more requests for the same precision.
     let shared = |name, kind| Case {
         flags: "-e FAIL_PERCENT=30 --replace-outliers 1s".to_owned(),

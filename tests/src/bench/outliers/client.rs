@@ -61,7 +61,7 @@ pub fn measure(
     let results: Vec<(Request, bool, Duration)> = results.try_iter().collect();
     let of_kind = |kind| results.iter().filter(move |it| it.0 == kind);
     let failed = |kind| {
-        rounded(of_kind(kind).filter(|it| !it.1).count() as f64 * 100.0 / of_kind(kind).count() as f64)
+        rounded(of_kind(kind).filter(|it| !it.1).count() as f64 * 100.0 / of_kind(kind).count().max(1) as f64)
     };
     let timings = Timings::new(of_kind(Request::Get).chain(of_kind(Request::Post)).map(|it| it.2).collect());
     Figures {
