@@ -83,6 +83,17 @@ impl Draw<'_> {
         })
     }
 
+    /// Invites, registers and then renews an operator. Independent draws would rarely come in that order.
+    pub fn next_account_step(&mut self, renews: bool) -> AnyCommand {
+        match self.workload.last_operator.filter(|_| renews) {
+            Some(operator) => RenewOperator(operator).into(),
+            None if self.workload.committed_commands.contains("InviteOperator") => {
+                RegisterOperator { secret_hash: [1; 32], key_hash: [self.pick([1, 2]); 32] }.into()
+            }
+            None => self.invite().into(),
+        }
+    }
+
     pub fn invite(&mut self) -> InviteOperator {
         let (role, token_lifetime) = (OperatorRole::Deployer, std::time::Duration::from_hours(1));
         InviteOperator {

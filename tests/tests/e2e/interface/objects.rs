@@ -95,7 +95,7 @@ const SETUP: &[&str] = &[
      --restart-condition on-failure --restart-delay 1s --restart-max-attempts 1 --restart-window 1s \
      --update-failure-action continue --update-order stop-first --update-max-failure-ratio 0.5 \
      --rollback-failure-action pause --health-http 80/ --post-start true --pre-stop true busybox:1 1000",
-    "service create -d --name routed --constraint node.labels.zone==none --replicas 2 \
+    "service create -d --name routed --replace-outliers 3m --constraint node.labels.zone==none --replicas 2 \
      --route routed.localhost/api:80,strip-path,protocol=h2c,timeout=1s,max-body=1m \
      --autoscale min=2,max=3,cpu=0.5,concurrency=1 --canary steps=50 --log-driver syslog --log-opt tag=a \
      --mount type=bind,source=/var/run/docker.sock,target=/var/run/docker.sock --docker-api read-only busybox:1",
