@@ -26,6 +26,7 @@ cp -a "%{swarm_root}/usr" "%{buildroot}/"
 %defattr(-,root,root,-)
 /usr/bin/*
 /usr/lib/systemd/system/swarmd.service
+/usr/lib/systemd/system/system.slice.d/10-swarmd.conf
 /usr/share/bash-completion/completions/*
 /usr/share/fish/vendor_completions.d/*
 /usr/share/zsh/site-functions/*

@@ -11,6 +11,10 @@ profile swarm-default flags=(attach_disconnected, mediate_deleted) {
   ptrace (read, readby, tracedby),
   ptrace (trace) peer=swarm-default,
 
+  # Seccomp cannot see the family that a 32-bit program passes to socketcall.
+  deny network alg,
+  deny network vsock,
+
   deny mount,
   deny pivot_root,
 

@@ -201,6 +201,14 @@ impl Cgroup {
         Ok(())
     }
 
+    /// Returns the cgroup below this one that the text of a `/proc/PID/cgroup` file names in the v2 hierarchy.
+    pub fn descendant(&self, membership: &str) -> Option<Self> {
+        let own = self.unified.as_ref()?;
+        let mut parts = Path::new(membership.lines().find_map(|line| line.strip_prefix("0::"))?).iter();
+        parts.find(|part| Some(*part) == own.file_name())?;
+        Some(Self { unified: Some(own.join(parts.as_path())), ..self.clone() })
+    }
+
     /// Opens the v2 directory for `CLONE_INTO_CGROUP`.
     pub fn open_unified(&self) -> Result<Option<OwnedFd>, CgroupError> {
         let open = |path: &PathBuf| {
@@ -437,5 +445,17 @@ mod tests {
         let events = "low 0\noom 3\noom_kill 2\noom_group_kill 0\n";
         assert_eq!(find_field(events, "oom_kill"), Some(2));
         assert_eq!(find_field(events, "oom_k"), None);
+    }
+
+    #[test]
+    fn a_descendant_is_found_only_below_the_containers_cgroup() {
+        let cgroup: Cgroup =
+            serde_json::from_str(r#"{"unified": "/sys/fs/cgroup/swarm/task", "legacy": []}"#).unwrap();
+        let find = |membership| cgroup.descendant(membership)?.unified;
+        assert_eq!(
+            find("1:cpu:/other\n0::/swarm/task/init.scope\n"),
+            Some("/sys/fs/cgroup/swarm/task/init.scope".into())
+        );
+        assert_eq!(find("1:cpu:/swarm/task\n0::/swarm/other\n"), None);
     }
 }

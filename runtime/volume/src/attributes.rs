@@ -61,7 +61,8 @@ impl FileAttributes {
             chownat(&file, "", Some(owner), Some(group), AtFlags::EMPTY_PATH)?;
         }
         for name in xattr_names(&path)? {
-            if !self.extended.iter().any(|(wanted, _)| **wanted == *name) {
+            // A host with an SELinux policy labels every file, and refuses to remove the label.
+            if name != b"security.selinux" && !self.extended.iter().any(|(wanted, _)| **wanted == *name) {
                 removexattr(&*path, &*name)?;
             }
         }

@@ -10,6 +10,7 @@ use rustix::pipe::{PipeFlags, pipe_with};
 use rustix::process::{Pid, PidfdFlags, Signal as KnownSignal, WaitStatus, kill_process, pidfd_open};
 
 use super::{Client, ClientEvent, SessionContext};
+use crate::cgroup::Cgroup;
 use crate::confidential;
 use crate::container_directory::LaunchRecord;
 use crate::exit::exit_code;
@@ -68,16 +69,16 @@ impl ExecSession {
         if let Some(confidential) = &context.secrets_memfd {
             launch.spec.env.extend(confidential::read_env(confidential).map_err(failed)?);
         }
-        let cgroup = launch.cgroup.open_unified().map_err(|error| failed(io::Error::other(error)))?;
+
         let (report, report_end) = report_channel().map_err(failed)?;
         let (client_fds, stdio) = create_streams(operation).map_err(failed)?;
         // The write end is dropped, so a read returns EOF.
         let (null_input, _) = pipe_with(PipeFlags::CLOEXEC).map_err(|error| failed(error.into()))?;
-        match sys::fork_into(cgroup.as_ref().map(AsFd::as_fd), 0)
+        match fork_into_container(&launch.cgroup, context.init_pid)
             .map_err(|error| exec::fork_failure(&error))?
         {
             Fork::Child => {
-                drop((client_fds, report, cgroup));
+                drop((client_fds, report));
                 let user_namespace = launch
                     .spec
                     .private_users
@@ -271,6 +272,21 @@ impl ExecSession {
             });
         }
         None
+    }
+}
+
+/// A v2 cgroup accepts no process once it delegates controllers, as Docker or systemd in a container makes it do. The
+/// child then joins the cgroup to which the container's first process has moved.
+fn fork_into_container(cgroup: &Cgroup, init: Pid) -> io::Result<Fork> {
+    let fork = |cgroup: &Cgroup| {
+        sys::fork_into(cgroup.open_unified().map_err(io::Error::other)?.as_ref().map(AsFd::as_fd), 0)
+    };
+    match fork(cgroup) {
+        Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
+            let membership = std::fs::read_to_string(format!("/proc/{}/cgroup", init.as_raw_pid()))?;
+            fork(&cgroup.descendant(&membership).ok_or(error)?)
+        }
+        forked => forked,
     }
 }
 

@@ -14,6 +14,7 @@ use super::requirements::{self, GlibcVersion, Requirements};
 use crate::failure::{Failure, Result};
 
 const SYSTEMD_UNIT: &str = include_str!("../../../../deploy/systemd/swarmd.service");
+const SLICE_DROP_IN: &str = include_str!("../../../../deploy/systemd/system-slice.conf");
 const CHECKSUM_FILE: &str = "SHA256SUMS";
 const MAX_CHECKSUMS_BYTES: usize = 1 << 20;
 const MAX_DOWNLOAD_BYTES: u64 = 512 << 20;
@@ -326,6 +327,12 @@ fn pack(swarmd: &Path, swarmctl: &Path) -> io::Result<TempPath> {
     header.set_size(SYSTEMD_UNIT.len() as u64);
     header.set_mode(0o644);
     archive.append_data(&mut header, "swarm/lib/systemd/system/swarmd.service", SYSTEMD_UNIT.as_bytes())?;
+    header.set_size(SLICE_DROP_IN.len() as u64);
+    archive.append_data(
+        &mut header,
+        "swarm/lib/systemd/system/system.slice.d/10-swarmd.conf",
+        SLICE_DROP_IN.as_bytes(),
+    )?;
     Ok(archive.into_inner()?.into_temp_path())
 }
 
