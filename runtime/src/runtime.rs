@@ -396,6 +396,11 @@ impl Runtime {
         self.directory(id).log_dir()
     }
 
+    /// Drops a deleted directory from the list of those that containers could write to.
+    pub fn forget_removed_directory(&self, directory: &Path) -> io::Result<()> {
+        self.shared_directories.forget_removed(directory)
+    }
+
     /// Starts a process that keeps a copy of `file` open even if this process dies. It replaces the previous holder of
     /// `resource`. Fails if the holder does not start, or this process cannot retrieve the file from it.
     ///

@@ -2,7 +2,7 @@
 //!
 //! A bind source below such a directory must not resolve outside it. For example, `/srv/data/app` is rejected if
 //! another container replaced it with a symlink to `/etc`. Directories are recorded by the paths that operators
-//! specified, for as long as the runtime's root directory exists.
+//! specified, and are forgotten only on request.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -61,6 +61,16 @@ impl SharedDirectories {
         atomic_files::replace(&self.file, &serde_json::to_vec(&*paths)?, Durability::Host)
     }
 
+    /// Forgets `directory` and the paths below it, unless it still exists.
+    pub fn forget_removed(&self, directory: &Path) -> io::Result<()> {
+        let mut paths = self.lock();
+        if directory.try_exists()? || !paths.iter().any(|path| path.starts_with(directory)) {
+            return Ok(());
+        }
+        paths.retain(|path| !path.starts_with(directory));
+        atomic_files::replace(&self.file, &serde_json::to_vec(&*paths)?, Durability::Host)
+    }
+
     fn lock(&self) -> MutexGuard<'_, BTreeSet<PathBuf>> {
         self.paths.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -97,6 +107,11 @@ mod tests {
         assert_eq!(shared.dirs_containing_sources(&bind("/srv/data/app")), [PathBuf::from("/srv/data")]);
         assert!(shared.dirs_containing_sources(&bind("/srv/data")).is_empty());
         assert!(shared.dirs_containing_sources(&bind("/srv/database")).is_empty());
+        for (directory, remaining) in [(root.path().to_owned(), 2), (root.path().join("removed"), 2)] {
+            shared.record_writable(&bind(directory.to_str().unwrap())).unwrap();
+            shared.forget_removed(&directory).unwrap();
+            assert_eq!(SharedDirectories::open(root.path()).unwrap().lock().len(), remaining);
+        }
         std::fs::write(root.path().join(LIST_FILE_NAME), "[torn").unwrap();
         let reopened = SharedDirectories::open(root.path()).unwrap();
         assert!(reopened.dirs_containing_sources(&bind("/srv/data/app")).is_empty());

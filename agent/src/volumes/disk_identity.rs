@@ -138,6 +138,15 @@ impl VolumeStore {
         fs::read_to_string(self.epoch_path(name)).ok()?.parse().ok()
     }
 
+    /// Deletes the records of a removed volume's mounts, unless a new volume has taken its name.
+    pub(crate) fn forget_use(&self, name: &str) -> io::Result<()> {
+        if self.has_data(name) {
+            return Ok(());
+        }
+        self.accept_host_path(name);
+        ignore_not_found(fs::remove_file(self.epoch_path(name)))
+    }
+
     fn epoch_path(&self, name: &str) -> PathBuf {
         self.record_path(&format!("{name}@epoch"))
     }

@@ -103,7 +103,7 @@ pub(super) async fn sweep_trash(storage: Arc<Storage>) {
 pub(super) fn delete_volume(storage: Arc<Storage>, volume: String, epoch: u64, trash: Option<TrashMetadata>) {
     // This is decided now: after a repeated order, a task may soon create a new volume with the same name.
     let (has_data, name) = (storage.volumes.has_data(&volume), volume.clone());
-    let remove = move |volumes: &VolumeStore| {
+    let remove = move |Storage { volumes, node, .. }: &Storage| {
         // Fail if the volume's disk is not mounted. Otherwise the volume would reappear with the disk.
         volumes.check_identity(&name)?;
         if has_data {
@@ -111,8 +111,12 @@ pub(super) fn delete_volume(storage: Arc<Storage>, volume: String, epoch: u64, t
             let _ = volumes.record_deleted(&name, epoch);
             volumes.remove(&name, trash.clone())?;
         }
-        volumes.remove_copies(&name, trash.as_ref())
+        volumes.remove_copies(&name, trash.as_ref())?;
+        // Ignore errors: a leftover record harms nothing.
+        let _ = volumes.forget_use(&name);
+        let _ = node.runtime.forget_removed_directory(&volumes.directory().join(&name));
+        std::io::Result::Ok(())
     };
-    let work = move |storage: &Storage| remove(&storage.volumes).map_err(|error| chain(&error));
+    let work = move |storage: &Storage| remove(storage).map_err(|error| chain(&error));
     storage.node.run_blocking(&storage, work, |result| Event::VolumeDeleted { volume, result });
 }
