@@ -299,12 +299,15 @@ impl CoreDriver {
     fn other_nodes(&self) -> Option<Vec<Neighbour>> {
         let (addressing, nodes) = self.core.node_addresses()?;
         let plan = AddressPlan::new(addressing.gateway_pool).ok()?;
+        let own_data_address = nodes.get(&addressing.index).copied().unwrap_or(Ipv4Addr::UNSPECIFIED);
         let others = nodes.iter().filter(|(index, _)| **index != addressing.index);
         let neighbour = |(index, address): (&u16, &Ipv4Addr)| Neighbour {
             node_index: *index,
             tunnel_address: plan.tunnel_address(*index),
             service_address: plan.service_address(*index),
             data_address: *address,
+            own_data_address,
+            own_tunnel_address: plan.tunnel_address(addressing.index),
             port: addressing.data_port,
         };
         Some(others.map(neighbour).collect())

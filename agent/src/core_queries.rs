@@ -39,6 +39,9 @@ pub(crate) struct Neighbour {
     pub tunnel_address: Ipv4Addr,
     pub service_address: Ipv4Addr,
     pub data_address: Ipv4Addr,
+    /// This node's end of the tunnel.
+    pub own_data_address: Ipv4Addr,
+    pub own_tunnel_address: Ipv4Addr,
     pub port: DataPort,
 }
 

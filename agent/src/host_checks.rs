@@ -14,6 +14,7 @@ use swarm_proto::v1::FindingSeverity::{self, Failure, Fine, Warning};
 
 use ReportKind::{ClusterDoctor, NetworkDoctor, NodeHealth};
 pub use kernel::check_features as check_kernel;
+pub use machine::MIN_IPV6_MTU;
 
 type Check = fn(&Host) -> Vec<Finding>;
 

@@ -119,11 +119,12 @@ impl Managers {
     }
 
     pub(crate) async fn dial(&self, manager: &str) -> Result<Channel, UnreachableError> {
+        let limit = swarm_pki::connect_timeout(DIAL_TIMEOUT);
         let timed_out = |_| UnreachableError {
             manager: manager.to_owned(),
-            reason: format!("connection timed out after {} s", DIAL_TIMEOUT.as_secs()),
+            reason: format!("connection timed out after {} s", limit.as_secs()),
         };
-        tokio::time::timeout(DIAL_TIMEOUT, (self.dial)(manager.to_owned())).await.map_err(timed_out)?
+        tokio::time::timeout(limit, (self.dial)(manager.to_owned())).await.map_err(timed_out)?
     }
 
     pub(crate) async fn dial_for_content(&self, manager: &str) -> Result<Channel, UnreachableError> {

@@ -3,15 +3,14 @@
 use std::io;
 
 use swarm_model::MoveKey;
-use swarm_pki::Connection;
+use swarm_pki::{Connection, WatchedStream};
 use tokio::io::AsyncReadExt;
-use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 
 /// The reserved value of the header's volume move ID that marks a connection as an image transfer instead.
 pub const IMAGE_TRANSFER_ID: u64 = u64::MAX;
 
-pub type IncomingConnection = Connection<TlsStream<TcpStream>>;
+pub type IncomingConnection = Connection<TlsStream<WatchedStream>>;
 
 pub async fn read_move_key(call: &mut IncomingConnection) -> io::Result<MoveKey> {
     let id = call.read_u64().await?;

@@ -28,6 +28,7 @@ pub fn describe_node(
         devices: [].into(),
         unsupported_limits: unsupported_limits(),
         memory_limit_bytes: None,
+        lacks_ipv6_mtu: false,
     }
 }
 

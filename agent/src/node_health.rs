@@ -9,7 +9,7 @@ mod mounts;
 mod packet_loss;
 mod ports;
 mod raft;
-mod tunnel;
+pub(crate) mod tunnel;
 mod usage;
 
 use std::collections::BTreeMap;
@@ -88,7 +88,7 @@ async fn run_checks(
         let peers = queries.other_nodes().await;
         let found = tokio::join!(
             host,
-            tunnel.run(&peers, Arc::clone(&executor)),
+            tunnel.run(&peers, Arc::clone(&executor), &managers),
             raft.run(&managers),
             mounts.run(&tasks),
             ports.run(&tasks)

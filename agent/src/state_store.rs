@@ -5,6 +5,7 @@
 //! DIR/networks/<id>.json   the table of a network that local tasks are attached to
 //! DIR/tasks/<id>.json      assignment, outcome, and the boot ID and boot time when written
 //! DIR/tasks/<name>.volume  creation time of a volume's directory
+//! DIR/routes.pb            the routes and the addresses of the nodes, for the next boot
 //! DIR/moment.json          time of the latest warm copy snapshot of this node's volumes
 //! ```
 //!
@@ -201,6 +202,14 @@ impl StateStore {
         replace_file(&path, &next)?;
         sync(&path)?;
         Ok(next)
+    }
+
+    pub(crate) fn routes_path(&self) -> PathBuf {
+        self.directory.join("routes.pb")
+    }
+
+    pub(crate) fn boot_id(&self) -> &str {
+        &self.boot_id
     }
 
     pub(crate) fn volume_records_directory(&self) -> &Path {

@@ -339,6 +339,7 @@ impl ClusterAuthority {
             devices: [].into(),
             unsupported_limits: Default::default(),
             memory_limit_bytes: None,
+            lacks_ipv6_mtu: false,
         };
         let manager_address = match role {
             NodeRole::Worker => None,

@@ -153,6 +153,9 @@ pub struct BackupReader {
 #[derive(Debug)]
 pub struct Backup {
     pub state: v1::StateSummary,
+    /// Whether the restore replaces all nodes: see [`swarm_model::Rebuild`].
+    pub is_rebuild: bool,
+    pub(crate) taken_at: swarm_model::Timestamp,
     pub(crate) salvaged_state: SalvagedState,
 }
 
@@ -193,7 +196,8 @@ impl BackupReader {
             self.file.clone().finish()?;
             self.decode_chunk(last, true)?;
         }
-        let state = self.file.finish()?.state.ok_or(ReadBackupError::Corrupt)?;
+        let header = self.file.finish()?;
+        let state = header.state.ok_or(ReadBackupError::Corrupt)?;
         if !self.plaintext.is_empty() {
             return Err(ReadBackupError::Corrupt);
         }
@@ -202,7 +206,12 @@ impl BackupReader {
             return Err(ReadBackupError::Corrupt);
         }
         self.images.map_or(Ok(()), BlobReceiver::finish)?;
-        Ok(Backup { state, salvaged_state })
+        Ok(Backup {
+            is_rebuild: false,
+            taken_at: swarm_model::Timestamp::from_micros(header.taken_at),
+            state,
+            salvaged_state,
+        })
     }
 
     fn decode_chunk(&mut self, chunk: Vec<u8>, last: bool) -> Result<(), ReadBackupError> {

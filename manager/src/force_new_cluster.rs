@@ -48,10 +48,13 @@ pub fn recover(directory: &Path, key: &DataKey, node: NodeId) -> Result<(), Forc
 pub(crate) fn restore(
     directory: &Path,
     key: &DataKey,
-    salvage: SalvagedState,
+    backup: crate::backup::Backup,
     node: NewNode,
 ) -> Result<(), ForceNewClusterError> {
-    let new_state = salvage.force_new_cluster(&SoleManager::New(Box::new(node)), now())?;
+    let (node, backup_at) = (Box::new(node), backup.taken_at);
+    let manager =
+        if backup.is_rebuild { SoleManager::Rebuild { node, backup_at } } else { SoleManager::New(node) };
+    let new_state = backup.salvaged_state.force_new_cluster(&manager, now())?;
     OfflineStore::open(directory, key)?.write(&new_state)
 }
 

@@ -153,7 +153,7 @@ impl Manager {
             manager_address: Some(config.advertise.clone()),
         };
         let (directory, key) = (config.directory.clone(), keyring.key().clone());
-        let write = move || crate::force_new_cluster::restore(&directory, &key, backup.salvaged_state, node);
+        let write = move || crate::force_new_cluster::restore(&directory, &key, backup, node);
         let written = tokio::task::spawn_blocking(write).await;
         written.map_err(|_| ManagerError::Interrupted)?.map_err(ManagerError::Restore)?;
         let manager = Self::start(&config, listener, &credentials, keyring)?;

@@ -38,7 +38,6 @@ mod volumes;
 mod watch;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use futures_util::StreamExt;
@@ -46,7 +45,7 @@ use futures_util::stream::BoxStream;
 use rustls::ServerConfig;
 use swarm_errors::chain;
 use swarm_model::ClusterId;
-use swarm_pki::accept_tls;
+use swarm_pki::{PING_INTERVAL, PING_TIMEOUT, accept_tls};
 use swarm_proto::v1;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -68,9 +67,6 @@ const MAX_MESSAGE_BYTES: usize = 4 << 20;
 /// The size limit for a message to the `Stacks` service, which is the limit for one Raft log entry.
 const MAX_STACK_BYTES: usize = 16 << 20;
 const MAX_CONCURRENT_CALLS: u32 = 1_024;
-/// A peer whose host failed without notice is detected after the keepalive interval plus the timeout.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The HTTP/2 flow-control window, which limits the in-flight bytes of an uploaded archive.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
@@ -153,8 +149,8 @@ impl Operations {
         let incoming = accept_tls(listener, config, cluster, self.revocations.clone());
         let stopping = self.stop_token.clone().cancelled_owned();
         let server = Server::builder()
-            .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
-            .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
+            .http2_keepalive_interval(Some(PING_INTERVAL))
+            .http2_keepalive_timeout(Some(PING_TIMEOUT))
             .max_concurrent_streams(MAX_CONCURRENT_CALLS)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)

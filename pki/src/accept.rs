@@ -24,6 +24,7 @@ use crate::caller::{Caller, Connection};
 use crate::identity::NodeIdentity;
 use crate::operator::OperatorIdentity;
 use crate::revocation::RevocationList;
+use crate::watched_stream::WatchedStream;
 
 /// The TLS handshake timeout. A handshake takes one round trip, so this allows for the slowest links.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -41,7 +42,7 @@ const MAX_QUEUED_CONNECTIONS: usize = 64;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Accepted TLS connections. Dropping it closes the listener.
-pub type TlsConnections = Connections<TlsStream<TcpStream>>;
+pub type TlsConnections = Connections<TlsStream<WatchedStream>>;
 /// Accepted connections of the local socket. Dropping it closes the listener.
 pub type LocalConnections = Connections<UnixStream>;
 
@@ -114,9 +115,14 @@ async fn authenticate(
     cluster: ClusterId,
     anonymous: Arc<Semaphore>,
     revoked: &RevocationList,
-) -> io::Result<Connection<TlsStream<TcpStream>>> {
-    stream.set_nodelay(true)?;
-    let stream = acceptor.accept(stream).await?;
+) -> io::Result<Connection<TlsStream<WatchedStream>>> {
+    let address = stream.peer_addr()?.ip();
+    let mut stream = acceptor.accept(WatchedStream::accepted(stream)?).await?;
+    // Transfers between nodes have no pings.
+    if stream.get_ref().1.alpn_protocol() != Some(crate::tls::NODE_PROTOCOL) {
+        stream.get_mut().0.watch();
+    }
+
     let limited = |stream, caller| {
         let permit = anonymous.try_acquire_owned();
         let permit =
@@ -124,7 +130,7 @@ async fn authenticate(
         Ok(Connection::limited(stream, caller, ANONYMOUS_CONNECTION_LIFETIME, permit))
     };
     let Some(certificate) = stream.get_ref().1.peer_certificates().and_then(<[_]>::first) else {
-        return limited(stream, Caller::Anonymous);
+        return limited(stream, Caller::Anonymous(Some(address)));
     };
     let (caller, id, caller_cluster) =
         match OperatorIdentity::from_certificate(certificate).map_err(io::Error::other)? {

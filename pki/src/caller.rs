@@ -24,7 +24,8 @@ pub enum Caller {
     Operator(OperatorIdentity),
     /// A node of this cluster, identified by its certificate.
     Node(NodeIdentity),
-    Anonymous,
+    /// A caller without a certificate, with its source address unless another manager forwarded the call.
+    Anonymous(Option<std::net::IpAddr>),
 }
 
 /// A byte stream with its peer's identity. tonic attaches the [`Caller`] to every request.
@@ -131,7 +132,8 @@ mod tests {
         let permits = Arc::new(Semaphore::new(1));
         let permit = Arc::clone(&permits).try_acquire_owned().unwrap();
         let (ours, mut theirs) = tokio::io::duplex(64);
-        let mut connection = Connection::limited(ours, Caller::Anonymous, Duration::from_secs(30), permit);
+        let mut connection =
+            Connection::limited(ours, Caller::Anonymous(None), Duration::from_secs(30), permit);
         theirs.write_all(b"x").await.unwrap();
         assert_eq!(connection.read_u8().await.unwrap(), b'x');
         let ended = connection.read_u8().await.unwrap_err();

@@ -258,6 +258,14 @@ pub(crate) async fn fetch_root(address: &str) -> Result<v1::GetRootResponse, Att
     Ok(invalid_response.map_err(|status| call_error(address, &status))?.into_inner())
 }
 
+/// Returns this host's address as a manager sees it. The manager is not authenticated, so the result is only a hint.
+pub async fn observed_address(manager: &str) -> Option<std::net::IpAddr> {
+    let channel = connect(manager, None, unverified_config()).await.ok()?;
+    let mut call = tonic::Request::new(v1::GetClockRequest {});
+    call.set_timeout(CALL_TIMEOUT);
+    CertificateAuthorityClient::new(channel).get_clock(call).await.ok()?.get_ref().caller_address.parse().ok()
+}
+
 fn build_credentials(
     key: NodeKey,
     issued: &v1::IssueNodeCertificateResponse,

@@ -16,13 +16,10 @@ use tokio_rustls::client::TlsStream;
 
 use crate::accept::{TlsConnections, accept_tls};
 use crate::credentials::Credentials;
-use crate::dial::CONNECT_TIMEOUT;
+use crate::dial::{CONNECT_TIMEOUT, connect_timeout};
 use crate::identity::node_server_names;
 use crate::revocation::RevocationList;
-use crate::tls::{TlsError, client_config, server_config};
-
-/// The ALPN protocol name. Managers' listeners reject it, and peer listeners accept no other.
-const ALPN_PROTOCOL: &[u8] = b"swarm-node/1";
+use crate::tls::{NODE_PROTOCOL, TlsError, client_config, server_config};
 
 /// The read buffer size. Unbuffered, rustls reads 4 KiB at a time, and each read may send a TCP acknowledgement.
 const READ_BUFFER_BYTES: usize = 128 << 10;
@@ -79,7 +76,7 @@ impl PeerTls {
                 let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
                 TlsConnector::from(self.client.load_full()).connect(name, stream).await
             };
-            match tokio::time::timeout(CONNECT_TIMEOUT, handshake).await {
+            match tokio::time::timeout(connect_timeout(CONNECT_TIMEOUT), handshake).await {
                 Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => last_error = error,
                 Ok(result) => return result,
                 Err(_) => return Err(io::Error::new(io::ErrorKind::TimedOut, "connection timed out")),
@@ -92,7 +89,7 @@ impl PeerTls {
 fn peer_tls_configs(credentials: &Credentials) -> Result<(Arc<ClientConfig>, Arc<ServerConfig>), TlsError> {
     let mut client = (*client_config(credentials)?).clone();
     let mut server = (*server_config(credentials)?).clone();
-    client.alpn_protocols = vec![ALPN_PROTOCOL.to_vec()];
-    server.alpn_protocols = vec![ALPN_PROTOCOL.to_vec()];
+    client.alpn_protocols = vec![NODE_PROTOCOL.to_vec()];
+    server.alpn_protocols = vec![NODE_PROTOCOL.to_vec()];
     Ok((Arc::new(client), Arc::new(server)))
 }

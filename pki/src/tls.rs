@@ -15,6 +15,9 @@ use crate::clock_skew::SkewTolerantVerifier;
 use crate::credentials::{Credentials, CredentialsError};
 use crate::expired_callers::ExpiryReporter;
 
+/// The ALPN name of transfers between nodes. Managers' listeners reject it, and peer listeners accept no other.
+pub(crate) const NODE_PROTOCOL: &[u8] = b"swarm-node/1";
+
 const HTTP2_ALPN: &[u8] = b"h2";
 
 #[derive(Debug, thiserror::Error)]

@@ -33,4 +33,5 @@ mod node_usage;
 mod revision_status;
 
 pub mod backup;
+pub mod blob_stream;
 pub mod task_stream;

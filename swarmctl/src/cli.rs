@@ -43,7 +43,7 @@ pub use cluster::{
     ClusterCommand, ContextCommand, InitArgs, NodeLossArgs, OperatorCommand, OperatorRole, Privileges,
     ProxyArgs,
 };
-pub use cluster_backup::{BackupPlaceArgs, ClusterBackupArgs};
+pub use cluster_backup::{BackupAccessArgs, BackupPlaceArgs, ClusterBackupArgs};
 pub use compose::{
     ComposeArgs, ComposeBuildArgs, ComposeCommand, ComposeCopyArgs, ComposeImagesArgs, ComposeLsArgs,
     ComposePortArgs, ComposePullArgs, ComposeRestartArgs, ComposeRmArgs, ComposeRunArgs, PullPolicy,
@@ -62,7 +62,7 @@ pub use node::{Availability, DrainArgs, NodeChange, NodeCommand, Role};
 pub use preview::PreviewArgs;
 pub use project_files::ProjectFiles;
 pub use provision::{
-    AddNodeArgs, CreateClusterArgs, MaintainArgs, NewHostsArgs, RebootPolicy, UpgradeClusterArgs,
+    AddNodeArgs, CreateClusterArgs, MaintainArgs, NewHostsArgs, RebootPolicy, RebuildArgs, UpgradeClusterArgs,
 };
 pub use prune::{BuilderCommand, SystemPruneArgs};
 pub use registry::{LoginArgs, RegistryArgs, RegistryCommand};
@@ -72,7 +72,8 @@ pub use run::RunArgs;
 pub use service::{LogDisplayArgs, LogSource, LogsArgs, RelocateArgs, ServiceCommand, TaskCommand, WaitArgs};
 pub use stack::{
     ConfigArgs, ConfigSectionArgs, DeployArgs, DownArgs, ForegroundArgs, ImageArgs, ModelFormat, ProjectArgs,
-    Pull, SecretCommandArgs, StackCommand, StackRestoreArgs, StackSpecArgs, UpArgs, UpOptions,
+    Pull, SecretCommandArgs, StackCommand, StackRestoreArgs, StackSpecArgs, StackVerifyArgs, UpArgs,
+    UpOptions,
 };
 pub use token::{CreateTokenArgs, OperatorTokenArgs, SetScopeArgs, TokenCommand};
 pub use ui::UiArgs;
@@ -263,6 +264,9 @@ pub struct StatusArgs {
     /// Refresh the output after every change
     #[arg(short, long)]
     pub watch: bool,
+    /// Instead, show what each stack would lose if all servers died now; always exit with 0
+    #[arg(long, conflicts_with = "watch")]
+    pub backups: bool,
     #[command(flatten)]
     pub format: FormatArgs,
 }

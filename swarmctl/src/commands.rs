@@ -99,6 +99,9 @@ pub async fn run(cli: Cli) -> Result<ExitCode> {
     if let Command::Cluster(ClusterCommand::Create(args)) = cli.command {
         return provision::create(args).await.map(|()| ExitCode::SUCCESS);
     }
+    if let Command::Cluster(ClusterCommand::Rebuild(args)) = cli.command {
+        return provision::rebuild(&args).await.map(|()| ExitCode::SUCCESS);
+    }
     if let Command::Cluster(ClusterCommand::Upgrade(args)) = cli.command {
         return provision::upgrade(target, args).await.map(|()| ExitCode::SUCCESS);
     }

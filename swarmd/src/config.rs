@@ -35,6 +35,8 @@ struct FileConfig {
     #[serde(default)]
     container_cloud_metadata: bool,
     #[serde(default)]
+    store_route_keys: bool,
+    #[serde(default)]
     node_generic_resources: Vec<String>,
     cdi_spec_dirs: Option<Vec<PathBuf>>,
     log_history_max_age: Option<String>,
@@ -59,6 +61,8 @@ pub struct Config {
     pub container_host_ports: Vec<HostPort>,
     /// Whether containers may reach the cloud metadata service, and thereby obtain this host's cloud credentials.
     pub container_cloud_metadata: bool,
+    /// Whether the private keys and password hashes of routes are saved on this node's disk.
+    pub store_route_keys: bool,
     pub generic_resources: BTreeMap<String, GenericSupply>,
     /// The directories of CDI specifications. Later directories take precedence.
     pub cdi_spec_dirs: Vec<PathBuf>,
@@ -109,6 +113,7 @@ impl Config {
                 .map(|text| parse_host_port(text))
                 .collect::<anyhow::Result<_>>()?,
             container_cloud_metadata: file.container_cloud_metadata,
+            store_route_keys: file.store_route_keys,
             generic_resources: generic_resources(&file.node_generic_resources, &args.node_generic_resources)?,
             cdi_spec_dirs: match args.cdi_spec_dirs.as_slice() {
                 [] => file.cdi_spec_dirs.unwrap_or_else(|| DEFAULT_CDI_SPEC_DIRS.map(PathBuf::from).to_vec()),

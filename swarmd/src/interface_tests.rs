@@ -23,6 +23,7 @@ const CONFIGURATION: &[&str] = &[
     r#"metrics-listen = "127.0.0.1:9323""#,
     r#"node-generic-resources = ["gpu=2", "ssd=a", "ssd=b"]"#,
     r#"socket = "/run/swarm/swarmd.sock""#,
+    "store-route-keys = true",
 ];
 
 fn load(text: &str) -> Result<(), String> {

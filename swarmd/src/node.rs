@@ -10,6 +10,7 @@ mod identity_check;
 mod local_service;
 mod machine;
 mod membership;
+mod path_test;
 mod recovery;
 mod removal;
 mod shutdown;
@@ -381,6 +382,7 @@ impl Node {
         EngineDescription {
             generic_resources: self.config.generic_resources.clone(),
             memory_limit_bytes,
+            lacks_ipv6_mtu: address::lacks_ipv6_mtu(data_address),
             ..described
         }
     }

@@ -198,6 +198,8 @@ impl AgentCore {
                 self.on_settings_applied(task, version, result)
             }
             Event::PauseChanged { task, pid, is_paused } => self.on_pause_changed(now, task, pid, is_paused),
+            Event::SlowLink => self.on_slow_link(now, effects),
+            Event::SavedTablesLoaded(tables) => self.use_saved_tables(now, tables.0, tables.1),
             Event::RestartRequested { task } => self.request_restart(now, task),
             Event::StopTimeoutSet { task, timeout } => self.set_stop_timeout(now, task, timeout),
             Event::Exited { task, exit } => self.on_container_exited(now, task, exit),

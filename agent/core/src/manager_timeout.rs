@@ -14,6 +14,9 @@ const MAX_MISSED_HEARTBEATS: u32 = 2;
 const LATENCY_FACTOR: u32 = 4;
 /// The cap on the measured latency. The agent must leave a hung leader well before a new leader marks it as down.
 const MAX_LATENCY: Duration = Duration::from_secs(1);
+/// The latency that is assumed on a slow link, where a lost packet costs several seconds.
+const SLOW_LINK_LATENCY: Duration = Duration::from_secs(5);
+const SLOW_LINK_PERIOD: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub(crate) struct ManagerTimeout {
@@ -22,16 +25,26 @@ pub(crate) struct ManagerTimeout {
     waiting_since: Option<Timestamp>,
     /// The highest recent response latency. It decays by an eighth with each response.
     latency: Duration,
+    slow_link_until: Timestamp,
 }
 
 impl ManagerTimeout {
+    pub fn record_slow_link(&mut self, now: Timestamp) {
+        self.slow_link_until = now + SLOW_LINK_PERIOD;
+    }
+
+    pub fn is_link_slow(&self, now: Timestamp) -> bool {
+        now < self.slow_link_until
+    }
+
     pub fn record_registration(&mut self, now: Timestamp) {
         self.waiting_since = Some(now);
     }
 
     /// Counts a heartbeat that is about to be sent. Returns `false` instead if the manager has timed out.
     pub fn count_heartbeat(&mut self, now: Timestamp, interval: Duration) -> bool {
-        let more = (self.latency * LATENCY_FACTOR).as_millis() / interval.as_millis().max(1);
+        let latency = if self.is_link_slow(now) { SLOW_LINK_LATENCY } else { self.latency };
+        let more = (latency * LATENCY_FACTOR).as_millis() / interval.as_millis().max(1);
         if u128::from(self.missed_heartbeats) >= u128::from(MAX_MISSED_HEARTBEATS) + more {
             return false;
         }

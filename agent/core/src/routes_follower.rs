@@ -11,7 +11,7 @@ use swarm_model::{
 use crate::down_backends::{ExcludedBackends, SkippedBackends};
 use crate::table_version::{UpdateVerdict, VersionTracker};
 
-/// The routes that the proxy serves. The table contains private keys, so it is never written to disk.
+/// The routes that the proxy serves. The table contains private keys, which reach the disk only on request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RouteTable {
     pub version: TableVersion,

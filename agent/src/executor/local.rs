@@ -179,6 +179,8 @@ impl LocalExecutor {
         node.task_tracker.spawn(vital_task(host_listeners::report(Arc::clone(&data_path))));
         node.task_tracker.spawn(vital_task(encryption::maintain_tunnels(Arc::clone(&data_path))));
         node.task_tracker.spawn(vital_task(proxy::run(Arc::clone(&data_path))));
+        node.task_tracker.spawn(vital_task(data_path::saved_routes::run(Arc::clone(&data_path))));
+        node.task_tracker.spawn(vital_task(data_path::uplink::watch(Arc::clone(&data_path))));
         node.task_tracker.spawn(vital_task(leases::renew_leases(Arc::clone(&containers))));
         node.task_tracker.spawn(vital_task(state_writer::run_writer(Arc::clone(&node))));
         node.task_tracker.spawn(vital_task(storage::report_sizes(Arc::clone(&storage))));

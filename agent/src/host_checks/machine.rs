@@ -22,7 +22,7 @@ const MIN_FREE_PERCENT: u64 = 10;
 /// A smaller MTU causes a warning, because the tunnel to other nodes takes another 50 bytes of each packet.
 const MIN_RECOMMENDED_MTU: u16 = 1450;
 /// IPv6 needs 1280 bytes inside the tunnel.
-const MIN_IPV6_MTU: u16 = 1330;
+pub const MIN_IPV6_MTU: u16 = 1330;
 
 pub fn check_cgroups() -> Finding {
     const SUBJECT: &str = "cgroups";

@@ -1,27 +1,27 @@
 //! Fetches images from the cluster's image store on the managers.
 //!
-//! Managers are tried in turn, starting with the session's manager. If a manager fails during a transfer, the next
-//! manager is tried. All content is verified against its digest.
+//! Managers are tried in turn, starting with the session's manager. If a manager fails during a transfer, the
+//! transfer continues from any manager. All content is verified against its digest.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use swarm_errors::chain;
 use swarm_image::{
     ContentStore, Descriptor, Digest, ImageLookup, ImageManifest, MAX_DOCUMENT_BYTES, ManifestError,
     Platform, media_type_of,
 };
+use swarm_proto::blob_stream::{Chunks, resuming};
+use swarm_proto::v1::GetBlobRequest;
 use swarm_proto::v1::images_client::ImagesClient;
-use swarm_proto::v1::{BlobChunk, GetBlobRequest};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::io::StreamReader;
 use tonic::transport::Channel;
-use tonic::{Code, Status, Streaming};
+use tonic::{Code, Status};
 
 use super::progress::PullProgress;
 use super::{FetchError, ImageStore};
@@ -31,8 +31,6 @@ use crate::manager_connections::Managers;
 const PARALLEL_BLOBS: usize = 3;
 /// The wait for a blob's first chunk. The manager may have to fetch the blob from another manager first.
 const FIRST_CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
-/// The wait for each further chunk. A manager's disk can hang while the manager still responds.
-const NEXT_CHUNK_TIMEOUT: Duration = Duration::from_secs(20);
 /// Limits manifest nesting: each fetch round downloads the blobs that the previous round's documents list.
 const MAX_FETCH_ROUNDS: usize = 6;
 
@@ -124,9 +122,11 @@ async fn fetch_document(
 }
 
 async fn read_document(channel: Channel, digest: Digest) -> Result<Vec<u8>, Status> {
-    let mut chunks = open_blob_stream(channel, digest).await?;
+    let mut chunks = open_blob_stream(channel, digest, Vec::new()).await?;
     let mut bytes = Vec::new();
-    while let Some(chunk) = chunks.try_next().await? {
+    while let Some(chunk) =
+        timeout(FIRST_CHUNK_TIMEOUT, chunks.try_next()).await.map_err(|_| timed_out(digest))??
+    {
         bytes.extend_from_slice(&chunk.data);
         if bytes.len() as u64 > MAX_DOCUMENT_BYTES {
             return Err(Status::data_loss(format!("image manifest {digest} exceeds the size limit")));
@@ -145,39 +145,41 @@ async fn fetch_blob(
     meter: &PullProgress,
 ) -> Result<(), FetchError> {
     fetch_from_any_manager(managers, blob.digest, |channel| {
-        download_blob(channel, content, &blob, meter).boxed()
+        download_blob(channel, managers, content, &blob, meter).boxed()
     })
     .await
 }
 
 async fn download_blob(
     channel: Channel,
+    managers: &Managers,
     content: &ContentStore,
     blob: &Descriptor,
     meter: &PullProgress,
 ) -> Result<(), Status> {
-    let chunks = open_blob_stream(channel, blob.digest).await?;
-    let reader = StreamReader::new(chunks.map_ok(|chunk| chunk.data).map_err(io::Error::other));
+    let digest = blob.digest;
+    let reopen = move |parts: Vec<u64>| async move {
+        managers.reset_content_channel();
+        let opened =
+            try_each_manager(managers, |channel| open_blob_stream(channel, digest, parts.clone()).boxed())
+                .await;
+        opened.map_err(Status::unavailable)?.ok_or_else(|| Status::not_found(format!("{digest} was removed")))
+    };
+    let data = resuming(open_blob_stream(channel, digest, Vec::new()).await?, blob.size, reopen);
+    let reader = StreamReader::new(Box::pin(data.map_err(io::Error::other)));
     let received = |bytes| meter.set_received(blob.digest, bytes);
     let ingested = content.ingest_async(blob, reader, received).await;
     ingested.map(drop).map_err(|error| Status::data_loss(chain(&error)))
 }
 
-/// Starts a blob download. The stream fails with a timeout if the manager stops sending.
-async fn open_blob_stream(
-    channel: Channel,
-    digest: Digest,
-) -> Result<BoxStream<'static, Result<BlobChunk, Status>>, Status> {
-    let request = GetBlobRequest { digest: digest.to_string(), own_only: false, parts: Vec::new() };
-    let timed_out = move |_| Status::deadline_exceeded(format!("timed out downloading {digest}"));
-    let mut client = ImagesClient::new(channel);
-    let chunks =
-        timeout(FIRST_CHUNK_TIMEOUT, client.get_blob(request)).await.map_err(timed_out)??.into_inner();
-    let next = move |(mut chunks, limit): (Streaming<BlobChunk>, Duration)| async move {
-        let chunk = timeout(limit, chunks.message()).await.map_err(timed_out)??;
-        Ok(chunk.map(|chunk| (chunk, (chunks, NEXT_CHUNK_TIMEOUT))))
-    };
-    Ok(stream::try_unfold((chunks, FIRST_CHUNK_TIMEOUT), next).boxed())
+async fn open_blob_stream(channel: Channel, digest: Digest, parts: Vec<u64>) -> Result<Chunks, Status> {
+    let request = GetBlobRequest { digest: digest.to_string(), own_only: false, parts };
+    let response = timeout(FIRST_CHUNK_TIMEOUT, ImagesClient::new(channel).get_blob(request)).await;
+    Ok(response.map_err(|_| timed_out(digest))??.into_inner().boxed())
+}
+
+fn timed_out(digest: Digest) -> Status {
+    Status::deadline_exceeded(format!("timed out downloading {digest}"))
 }
 
 async fn fetch_from_any_manager<'a, T>(

@@ -101,6 +101,13 @@ impl SeedingPull {
     }
 }
 
+/// Such a node uses no peers. It would delay those that fetch from it, and only a download from the source resumes.
+fn has_slow_link() -> bool {
+    swarm_pki::slow_link_reports()
+        .borrow()
+        .is_some_and(|at| at.elapsed() < swarm_model::NodeLossTimeouts::SLOW_LINK_PERIOD)
+}
+
 impl PeerDistribution {
     pub fn new(content: ContentStore, managers: Managers) -> Self {
         Self {
@@ -119,7 +126,7 @@ impl PeerDistribution {
 
     /// Reports to the managers that this node needs an image. Returns `None` if the node must fetch it without peers.
     pub async fn register_fetch(&self, image: Digest) -> Option<SharedFetch> {
-        self.transport.lock().as_ref()?;
+        self.transport.lock().as_ref().filter(|_| !has_slow_link())?;
         let mut tracker = Tracker::new(self.managers.clone(), image);
         let update = tracker.report(Stage::Fetching, 0, &[]).await.ok()??;
         let image = self.track_image(image);

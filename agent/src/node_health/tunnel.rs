@@ -12,12 +12,15 @@ use swarm_model::{FaultScope, NodeCheck, NodeFault};
 use swarm_network::{NodeNetwork, tcp_socket_within};
 use tokio::io::Interest;
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
+use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
 use super::{FailureCounts, ProbeRotation};
 use crate::core_queries::Neighbour;
 use crate::executor::{EncryptedTunnels, Executor};
+use crate::manager_connections::Managers;
 use crate::node_to_node::NODE_PORT;
+use crate::path_diagnosis::LocalPath;
 use crate::reachability::is_host_up;
 
 /// The timeout of a TCP probe, long enough for one retransmission.
@@ -43,17 +46,30 @@ impl TunnelCheck {
         }
     }
 
-    pub async fn run(&mut self, peers: &[Neighbour], executor: Arc<dyn Executor>) -> Vec<NodeFault> {
+    pub async fn run(
+        &mut self,
+        peers: &[Neighbour],
+        executor: Arc<dyn Executor>,
+        managers: &Managers,
+    ) -> Vec<NodeFault> {
         let encrypted = tokio::task::spawn_blocking(move || executor.encrypted_tunnels()).await;
         let encrypted = encrypted.ok().flatten().map(Arc::new);
         let before = std::mem::take(&mut self.failures);
         let chosen = self.rotation.choose(peers, |peer| before.contains(&peer.node_index));
         let found = join_all(chosen.iter().map(|peer| describe_lost_traffic(peer, encrypted.clone()))).await;
         let mut faults = Vec::new();
-        for (index, detail) in chosen.iter().zip(found).filter_map(|(peer, it)| Some((peer.node_index, it?)))
-        {
-            if self.failures.record_failure(index, &before) {
-                faults.push(NodeFault { check: NodeCheck::Tunnel, scope: FaultScope::Peer(index), detail });
+        let path = OnceCell::new();
+        for (peer, mut detail) in chosen.iter().zip(found).filter_map(|(peer, it)| Some((peer, it?))) {
+            if self.failures.record_failure(peer.node_index, &before) {
+                if detail.is_empty() {
+                    let path = path.get_or_init(|| LocalPath::examine(managers)).await;
+                    detail = path.explain(peer.own_data_address, peer.data_address).unwrap_or_default();
+                }
+                faults.push(NodeFault {
+                    check: NodeCheck::Tunnel,
+                    scope: FaultScope::Peer(peer.node_index),
+                    detail,
+                });
             }
         }
         faults.sort();
@@ -62,7 +78,10 @@ impl TunnelCheck {
 }
 
 /// Describes which traffic to `peer` is lost. An empty text means all traffic, and `None` means no loss.
-async fn describe_lost_traffic(peer: &Neighbour, encrypted: Option<Arc<EncryptedTunnels>>) -> Option<String> {
+pub(crate) async fn describe_lost_traffic(
+    peer: &Neighbour,
+    encrypted: Option<Arc<EncryptedTunnels>>,
+) -> Option<String> {
     let address = [peer.tunnel_address];
     let plain = timeout(PROBE_TIMEOUT, is_host_up(&address, peer.port));
     let encrypted = async {

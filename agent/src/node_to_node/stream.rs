@@ -13,9 +13,9 @@ use tokio_util::sync::CancellationToken;
 /// How long the peer may take to read a volume or to write data to its disk. TCP keepalive detects a dead host sooner.
 const IO_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The idle time before the first TCP keepalive probe, and between probes. A dead host is detected after 20 s.
+/// The idle time before the first TCP keepalive probe, and between probes. A dead host is detected after 65 s.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-const KEEPALIVE_PROBES: u32 = 3;
+const KEEPALIVE_PROBES: u32 = 12;
 
 /// A cancellable `Read` and `Write` adapter for an async stream. Use it only in threads that may block.
 #[derive(Debug)]

@@ -25,6 +25,7 @@ pub(crate) mod node;
 pub(crate) mod operator;
 mod ports;
 mod proxy_ports;
+pub(crate) mod rebuild;
 pub(crate) mod relocate;
 pub(crate) mod remove_volume;
 pub(crate) mod restore_volume;

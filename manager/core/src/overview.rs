@@ -25,6 +25,7 @@ mod notices;
 mod outage;
 mod problems;
 mod recent_changes;
+mod recovery;
 mod rollbacks;
 mod route_auth;
 mod routes;
@@ -161,6 +162,7 @@ impl OverviewCache {
         let mut nodes: Vec<NodeOverview> =
             view.store.nodes().map(|node| self.node_overview(view, node)).collect();
         let mut problems = ProblemSet::collect_problems(view, &self.services, &nodes, &changes, now);
+        problems.list.retain(|problem| !recovery::affects_only_copy(view.store, problem));
         let mut notices = self.collect_notices(view, now);
         self.keep_start_times(problems.list.iter_mut().chain(&mut notices));
         problems.list.sort_by(|a, b| (a.since, &a.id).cmp(&(b.since, &b.id)));
@@ -220,8 +222,13 @@ impl OverviewCache {
             notices::oom_notice(view, node, now)
                 .into_iter()
                 .chain(notices::reservation_notice(view, node, now))
+                .chain(nodes::ipv6_notice(view, node, now))
         });
-        of_nodes.chain(self.node_loss.notice.clone()).chain(routes::error_notices(view, now)).collect()
+        of_nodes
+            .chain(self.node_loss.notice.clone())
+            .chain(routes::error_notices(view, now))
+            .chain(recovery::recovery_notices(view))
+            .collect()
     }
 
     fn keep_start_times<'a>(&mut self, problems: impl Iterator<Item = &'a mut Problem>) {

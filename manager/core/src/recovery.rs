@@ -8,7 +8,10 @@
 use bytes::Bytes;
 use prost011::Message as _;
 use raft::eraftpb::{ConfState, Entry, HardState};
-use swarm_model::{BackupSchedule, Cluster, DesiredState, Node, NodeId, NodeRole, Timestamp};
+use swarm_model::{
+    Availability, BackupSchedule, Cluster, DesiredState, Node, NodeId, NodeRole, Rebuild, STATE_FORMAT,
+    Timestamp,
+};
 
 use crate::admission::node::{NewNode, new_node};
 use crate::interface::{CheckpointState, LogEntry, RecoveredState, StoredObject};
@@ -35,6 +38,11 @@ pub enum SoleManager {
     Existing(NodeId),
     /// A node that is not in the recovered state.
     New(Box<NewNode>),
+    /// A new node that is the first of a set which replaces all nodes.
+    Rebuild {
+        node: Box<NewNode>,
+        backup_at: Timestamp,
+    },
 }
 
 /// The Raft state from which the only manager of a recovered cluster starts.
@@ -159,23 +167,7 @@ impl SalvagedState {
         survivor: &SoleManager,
         now: Timestamp,
     ) -> Result<SingleManagerState, SalvageError> {
-        let (id, mut actions) = match survivor {
-            SoleManager::Existing(id) => (*id, Vec::new()),
-            SoleManager::New(new) => {
-                (new.id, vec![Action::CreateNode(Box::new(self.new_manager_node(new, now)?))])
-            }
-        };
-        if matches!(survivor, SoleManager::New(_)) {
-            let writers = self.store.mark_owners_unverified().into_iter();
-            actions.extend(writers.map(|task| Action::SetDesired { task, desired: DesiredState::Shutdown }));
-            // The original cluster may still run, and its backups are stored under the same cluster ID.
-            if let Some(schedule) = self.cluster().backups.as_deref() {
-                let paused = BackupSchedule { is_paused: true, ..schedule.clone() };
-                actions.push(Action::SetClusterBackups { schedule: Some(Box::new(paused)) });
-            }
-        }
-        let others = self.managers().filter(|node| node.id != id).map(|node| node.id);
-        actions.extend(others.map(|node| Action::RemoveNode { node }));
+        let (id, actions) = self.takeover_actions(survivor, now)?;
         // Add elapsed time to the index and term, so that they exceed those of any earlier restore that nodes saw.
         let age = now.as_micros().saturating_sub(self.store.clock().as_micros());
         let jump = |from: u64| (from + MIN_RAFT_JUMP + age).max(now.as_micros());
@@ -206,6 +198,54 @@ impl SalvagedState {
             hard_state: hard_state.encode_to_vec().into(),
             raft_id,
         })
+    }
+
+    fn takeover_actions(
+        &mut self,
+        survivor: &SoleManager,
+        now: Timestamp,
+    ) -> Result<(NodeId, Vec<Action>), SalvageError> {
+        let (id, mut actions) = match survivor {
+            SoleManager::Existing(id) => (*id, Vec::new()),
+            SoleManager::New(new) => {
+                let mut actions = vec![Action::CreateNode(Box::new(self.new_manager_node(new, now)?))];
+                let writers = self.store.mark_owners_unverified().into_iter();
+                actions
+                    .extend(writers.map(|task| Action::SetDesired { task, desired: DesiredState::Shutdown }));
+                // The original cluster may still run, and its backups are stored under the same cluster ID.
+                if let Some(schedule) = self.cluster().backups.as_deref() {
+                    let paused = BackupSchedule { is_paused: true, ..schedule.clone() };
+                    actions.push(Action::SetClusterBackups { schedule: Some(Box::new(paused)) });
+                }
+                (new.id, actions)
+            }
+            SoleManager::Rebuild { node, backup_at } => {
+                return Ok((node.id, self.rebuild_actions(node, *backup_at, now)?));
+            }
+        };
+        let others = self.managers().filter(|node| node.id != id).map(|node| node.id);
+        actions.extend(others.map(|node| Action::RemoveNode { node }));
+        Ok((id, actions))
+    }
+
+    fn rebuild_actions(
+        &self,
+        new: &NewNode,
+        backup_at: Timestamp,
+        now: Timestamp,
+    ) -> Result<Vec<Action>, SalvageError> {
+        let mut node = self.new_manager_node(new, now)?;
+        node.spec.availability = Availability::Pause;
+        let former_nodes = self.nodes().map(|node| Node::clone(node)).collect();
+        let rebuild = Rebuild { started_at: now, backup_at, former_nodes, replacements: [].into() };
+        // No older node remains, so the format can be raised at once.
+        let mut actions = vec![
+            Action::RaiseFormat { to: STATE_FORMAT },
+            Action::SetRebuild { rebuild: Some(Box::new(rebuild)) },
+            Action::CreateNode(Box::new(node)),
+        ];
+        actions.extend(self.nodes().map(|node| Action::RemoveNode { node: node.id }));
+        Ok(actions)
     }
 
     fn new_manager_node(&self, new: &NewNode, now: Timestamp) -> Result<Node, SalvageError> {

@@ -83,6 +83,7 @@ pub fn new_node(number: u128) -> NewNode {
             devices: [].into(),
             unsupported_limits: Default::default(),
             memory_limit_bytes: None,
+            lacks_ipv6_mtu: false,
         },
         manager_address: Some(format!("192.168.0.{number}:2377")),
     }

@@ -81,7 +81,7 @@ fn a_backup_is_restored_to_an_empty_disk_as_it_was() {
         let found = read(&file, unlock.clone()).expect("whole");
         assert_eq!((found.state.nodes, found.state.index), (40, salvage.capture().index()));
         let (directory, data_key) = (TempDir::new().expect("a directory"), DataKey::generate());
-        restore(directory.path(), &data_key, found.salvaged_state, new_node(77)).expect("restored");
+        restore(directory.path(), &data_key, found, new_node(77)).expect("restored");
         let disk = OfflineStore::open(directory.path(), &data_key).expect("opens");
         let again = SalvagedState::from_disk(&disk.recovered).expect("readable");
         let names: Vec<_> = again.capture().nodes().map(|node| node.engine.hostname.clone()).collect();

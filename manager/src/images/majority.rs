@@ -16,7 +16,7 @@ use super::{ImageError, Images, MAX_BLOB_FETCHES};
 
 /// The time limit per manager is this value plus the image's transfer time at `MIN_BYTES_PER_SECOND`.
 const BASE_TIMEOUT: Duration = Duration::from_secs(30);
-const MIN_BYTES_PER_SECOND: u64 = 1 << 20;
+const MIN_BYTES_PER_SECOND: u64 = 8 << 10;
 /// The number of attempts to copy an image to one manager, enough to outlast that manager's restart.
 const MAX_COPY_ATTEMPTS: u32 = 4;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -13,6 +13,7 @@ use swarm_image::{Descriptor, Digest, IngestError};
 use swarm_manager_core::interface::Leadership;
 use swarm_model::NodeId;
 use swarm_pki::DialError;
+use swarm_proto::blob_stream::resuming;
 use swarm_proto::v1;
 use swarm_proto::v1::images_client::ImagesClient;
 use tokio_util::io::StreamReader;
@@ -153,7 +154,18 @@ impl Images {
         };
         let media_type = "application/octet-stream".to_owned();
         let expected = Descriptor { media_type, digest, size: first.total_bytes };
-        let data = stream::once(async { Ok(first) }).chain(chunks).map_ok(|chunk| chunk.data);
+        let reopen = move |parts| async move {
+            // A manager that is down must not delay the fetch from another one.
+            let channel = self
+                .0
+                .peers
+                .dial(node, address)
+                .await
+                .map_err(|error| tonic::Status::not_found(chain(&error)))?;
+            let request = v1::GetBlobRequest { digest: digest.to_string(), own_only: true, parts };
+            Ok(ImagesClient::new(channel).get_blob(request).await?.into_inner().boxed())
+        };
+        let data = resuming(stream::iter([Ok(first)]).chain(chunks).boxed(), expected.size, reopen);
         let reader = StreamReader::new(Box::pin(data.map_err(io::Error::other)));
         let ingested = self.0.content.ingest_async(&expected, reader, |_| {}).await;
         ingested.map(drop).map_err(|source| FetchError::Ingest { node, digest, source })

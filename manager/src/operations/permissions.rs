@@ -64,6 +64,7 @@ pub const PERMISSIONS: &[Permission] = &[
     ("CertificateAuthority/RenewNodeCertificate", Nodes, Write, Denied),
     ("CertificateAuthority/RenewOperatorCertificate", Readers, Write, Open),
     ("Clusters/Backup", Admins, Write, Denied),
+    ("Clusters/ContinueRebuild", Admins, Write, Denied),
     ("Clusters/Get", Readers, Read, Limited),
     ("Clusters/GetAlertWebhook", Readers, Read, Denied),
     ("Clusters/GetBackups", Admins, Read, Denied),
@@ -119,6 +120,7 @@ pub const PERMISSIONS: &[Permission] = &[
     ("Local/Recover", Root, Local, Denied),
     ("Local/Renew", Root, Local, Denied),
     ("Local/Restore", Root, Local, Denied),
+    ("Local/RestoreLayer", Root, Local, Denied),
     ("Local/Status", Root, Local, Denied),
     ("Local/Unlock", Root, Local, Denied),
     ("Logs/Publish", Nodes, Local, Denied),
@@ -166,6 +168,7 @@ pub const PERMISSIONS: &[Permission] = &[
     ("Stacks/List", Readers, Read, Limited),
     ("Stacks/Remove", Deployers, Write, Limited),
     ("Stacks/Rollback", Deployers, Write, Limited),
+    ("Stacks/Verify", Deployers, Write, Limited),
     ("TaskStreams/Answer", Nodes, Local, Denied),
     ("TaskStreams/Attach", Deployers, Local, Limited),
     ("TaskStreams/Build", Deployers, Upload, Limited),
@@ -208,13 +211,13 @@ impl Audience {
         match (self.min_role(), caller) {
             (_, Caller::Root) => self != Managers && self != Nodes,
             (Some(least), Caller::Operator(operator)) => operator.role >= least,
-            (None, Caller::Operator(_) | Caller::Anonymous) => self == Everyone,
+            (None, Caller::Operator(_) | Caller::Anonymous(_)) => self == Everyone,
             (None, Caller::Node(node)) => match self {
                 Everyone | Nodes => true,
                 Managers => node.role == NodeRole::Manager,
                 Root | Readers | Deployers | Admins => false,
             },
-            (Some(_), Caller::Node(_) | Caller::Anonymous) => false,
+            (Some(_), Caller::Node(_) | Caller::Anonymous(_)) => false,
         }
     }
 

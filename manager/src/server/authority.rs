@@ -27,8 +27,12 @@ impl CertificateAuthority for Operations {
         }))
     }
 
-    async fn get_clock(&self, _: Request<v1::GetClockRequest>) -> Reply<v1::GetClockResponse> {
-        Ok(Response::new(v1::GetClockResponse { now: now_micros() }))
+    async fn get_clock(&self, request: Request<v1::GetClockRequest>) -> Reply<v1::GetClockResponse> {
+        let caller_address = match request.extensions().get() {
+            Some(Caller::Anonymous(Some(address))) => address.to_string(),
+            _ => String::new(),
+        };
+        Ok(Response::new(v1::GetClockResponse { now: now_micros(), caller_address }))
     }
 
     async fn issue_node_certificate(

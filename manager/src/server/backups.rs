@@ -119,6 +119,10 @@ pub async fn add_backup_access(
     let location = match what {
         What::BackUpVolume(it) => {
             it.now = operations.engine.clock().now().as_micros();
+            // A manual backup deletes nothing, and does not count towards the retention of the original cluster.
+            if operations.query(&Principal::Manager, GetSecrets).await?.rebuild.is_some() {
+                it.keep = 0;
+            }
             &mut it.place
         }
         What::RestoreVolume(it) => &mut it.place,

@@ -156,7 +156,7 @@ impl CallAuthorizer {
                 ))),
                 None => Ok(()),
             },
-            Some(Caller::Root | Caller::Anonymous) | None => Ok(()),
+            Some(Caller::Root | Caller::Anonymous(_)) | None => Ok(()),
         }
     }
 }
@@ -307,7 +307,8 @@ mod tests {
 
     #[test]
     fn unlisted_operations_are_denied_to_all_callers() {
-        for caller in [None, Some(Caller::Root), Some(node(NodeRole::Manager)), Some(Caller::Anonymous)] {
+        for caller in [None, Some(Caller::Root), Some(node(NodeRole::Manager)), Some(Caller::Anonymous(None))]
+        {
             assert!(check_permission("Services/Burn", caller, None).is_err());
             assert!(check_permission("", caller, None).is_err());
         }
@@ -328,7 +329,7 @@ mod tests {
             "CertificateAuthority/IssueNodeCertificate",
             "CertificateAuthority/IssueOperatorCertificate",
         ];
-        assert_eq!(allowed(Caller::Anonymous), everyone);
+        assert_eq!(allowed(Caller::Anonymous(None)), everyone);
         let of_nodes = [
             "CertificateAuthority/RenewNodeCertificate",
             "DockerSocket/Relay",
@@ -415,7 +416,7 @@ mod tests {
             let remote_status =
                 |caller, stated: Option<&str>| call_status(path, Listener::Network, caller, stated);
             let operators = OperatorRole::ALL.map(operator);
-            let others = [Caller::Anonymous, Caller::Root].into_iter().chain(operators);
+            let others = [Caller::Anonymous(None), Caller::Root].into_iter().chain(operators);
             for caller in members.into_iter().chain(others) {
                 let expect = if audience.includes(caller) { None } else { denied };
                 assert_eq!(remote_status(Some(caller), None), expect, "{path} of {caller:?}");

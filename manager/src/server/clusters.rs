@@ -5,15 +5,16 @@ pub(super) mod stored_backups;
 use std::time::Duration;
 
 use swarm_manager_core::api::{
-    GetCluster, GetProxy, GetSecrets, ProxyNodeView, RenewTunnelKeys, SetAlertWebhook, SetBindPaths,
-    SetCertificateLife, SetClusterBackups, SetDockerSettings, SetEncryption, SetHealthPort, SetNodeLoss,
-    SetPrivileges, SetProxy, SetTrashRetention,
+    ContinueRebuild, GetCluster, GetProxy, GetSecrets, ProxyNodeView, RenewTunnelKeys, SetAlertWebhook,
+    SetBindPaths, SetCertificateLife, SetClusterBackups, SetDockerSettings, SetEncryption, SetHealthPort,
+    SetNodeLoss, SetPrivileges, SetProxy, SetTrashRetention,
 };
 use swarm_model::{AlertFormat, Constraint, Principal, ProxySettings};
 use swarm_pki::JoinToken;
 use swarm_proto::convert::WireField;
 use swarm_proto::v1;
 use swarm_proto::v1::clusters_server::Clusters;
+use swarm_proto::v1::continue_rebuild_request::Step;
 use tonic::{Request, Response, Status};
 
 use super::callers::{principal, split_principal};
@@ -211,13 +212,32 @@ impl Clusters for Operations {
         request: Request<v1::StoreClusterBackupRequest>,
     ) -> Reply<v1::ClusterBackups> {
         let settings =
-            request.into_inner().settings.unwrap_or_default().try_into().map_err(from_convert_error)?;
+            self.cluster_backup_settings(request.into_inner().settings.unwrap_or_default()).await?;
         self.store_cluster_backup(&settings).await.map(Response::new)
+    }
+
+    async fn continue_rebuild(
+        &self,
+        request: Request<v1::ContinueRebuildRequest>,
+    ) -> Reply<v1::ClusterBackups> {
+        let (by, request) = split_principal(request)?;
+        let step = match request.step() {
+            Step::Unspecified => {
+                return Err(Status::invalid_argument("invalid request: the step is missing"));
+            }
+            Step::ReplaceNodes => ContinueRebuild::ReplaceNodes,
+            Step::Confirm => ContinueRebuild::Confirm,
+        };
+        self.command(by, step).await?;
+        self.list_cluster_backups(None).await.map(Response::new)
     }
 
     async fn set_backups(&self, request: Request<v1::SetClusterBackupsRequest>) -> Reply<v1::Cluster> {
         let (by, v1::SetClusterBackupsRequest { schedule }) = split_principal(request)?;
-        let schedule = schedule.map(TryInto::try_into).transpose().map_err(from_convert_error)?;
+        let schedule = match schedule {
+            Some(schedule) => Some(self.cluster_backup_settings(schedule).await?),
+            None => None,
+        };
         Ok(Response::new(views::wire_cluster(
             &self.command(by, SetClusterBackups(schedule.map(Box::new))).await?,
         )))

@@ -262,7 +262,7 @@ fn add_caller_header(request: &mut Request<Body>) {
         }
         Some(Caller::Node(NodeIdentity { node, role: NodeRole::Manager, .. })) => format!("manager {node}"),
         Some(Caller::Node(NodeIdentity { node, role: NodeRole::Worker, .. })) => format!("worker {node}"),
-        Some(Caller::Anonymous) | None => "anyone".to_owned(),
+        Some(Caller::Anonymous(_)) | None => "anyone".to_owned(),
     };
     let value = HeaderValue::from_str(&caller).expect("ids and host names are graphic ASCII");
     request.headers_mut().insert(CALLER_HEADER, value);
@@ -296,7 +296,7 @@ pub fn apply_caller_header(request: &mut Request<Body>) {
 fn parse_caller(header: &str, sender: NodeIdentity) -> Option<(Caller, Option<Actor>)> {
     let node = |role, id: &str| Some(Caller::Node(NodeIdentity { node: id.parse().ok()?, role, ..sender }));
     let caller = match header.split_once(' ') {
-        None if header == "anyone" => Caller::Anonymous,
+        None if header == "anyone" => Caller::Anonymous(None),
         Some(("root", hostname)) => return Some((Caller::Root, Some(root_actor(hostname)))),
         Some(("operator", operator)) => {
             let (id, access) = operator.split_once(' ')?;
@@ -336,7 +336,7 @@ mod tests {
 
     fn caller_after(sender: Option<Caller>, header: &str) -> (Option<Caller>, bool) {
         let mut request = Request::new(Body::empty());
-        request.extensions_mut().insert(Caller::Anonymous);
+        request.extensions_mut().insert(Caller::Anonymous(None));
         if let Some(sender) = sender {
             request.extensions_mut().insert(sender);
         }
@@ -360,7 +360,7 @@ mod tests {
         assert_eq!(caller_after(Some(manager), "worker x"), (Some(manager), false));
         let worker = node(NodeRole::Worker);
         assert_eq!(caller_after(Some(worker), "root node-1"), (Some(worker), false));
-        assert_eq!(caller_after(None, "root node-1"), (Some(Caller::Anonymous), false));
+        assert_eq!(caller_after(None, "root node-1"), (Some(Caller::Anonymous(None)), false));
     }
 
     #[test]
@@ -373,7 +373,7 @@ mod tests {
         };
         let operator = Caller::Operator(identity);
         for caller in
-            [Caller::Root, operator, Caller::Anonymous, node(NodeRole::Worker), node(NodeRole::Manager)]
+            [Caller::Root, operator, Caller::Anonymous(None), node(NodeRole::Worker), node(NodeRole::Manager)]
         {
             let mut request = Request::new(Body::empty());
             request.extensions_mut().insert(caller);

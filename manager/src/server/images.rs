@@ -29,7 +29,7 @@ use crate::images::peer_tracker::{DownloadStage, TrackerRequest};
 use crate::images::{ImageDetails, PullRequest, QueryRegistry, TRANSFER_IN_PROGRESS};
 use crate::operations::{OperationError, Operations, TransferProgress};
 
-const CHUNK_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 256 << 10;
 const MAX_QUEUED_CHUNKS: usize = 4;
 /// The time limit for the next chunk of an upload.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);

@@ -192,7 +192,7 @@ pub fn calling_node<T>(request: &Request<T>) -> Result<NodeId, Status> {
 pub fn calling_member<T>(request: &Request<T>) -> Result<(NodeId, NodeRole), Status> {
     match request.extensions().get::<Caller>() {
         Some(Caller::Node(identity)) => Ok((identity.node, identity.role)),
-        Some(Caller::Root | Caller::Operator(_) | Caller::Anonymous) | None => {
+        Some(Caller::Root | Caller::Operator(_) | Caller::Anonymous(_)) | None => {
             Err(Status::permission_denied("this request requires a node certificate"))
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use swarm_manager_core::api::{
     ChangeAction, ClientIntent, CreateFile, DeployStack, DeploymentView, GetStack, ListStacks,
-    PreviewRequest, RemoveStack, RollbackStack, StackChange, StackSpec, StackView,
+    PreviewRequest, RemoveStack, RollbackStack, StackChange, StackSpec, StackView, VerifyStack, VerifyStep,
 };
 use swarm_model::{
     BackupSchedule, FieldChange, FieldValue, FileKind, RevisionOutcome, Stack, StackRevision, legacy_text,
@@ -13,6 +13,7 @@ use swarm_model::{
 use swarm_proto::convert::WireField;
 use swarm_proto::v1::stack::revision::Outcome;
 use swarm_proto::v1::stacks_server::Stacks;
+use swarm_proto::v1::verify_stack_request::Step;
 use swarm_proto::{SCOPED_TRAILER, v1};
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
@@ -115,6 +116,20 @@ impl Stacks for Operations {
         Ok(Response::new(wire_deployment(self.command(by, rollback).await?)))
     }
 
+    async fn verify(&self, request: Request<v1::VerifyStackRequest>) -> Reply<v1::DeployStackResponse> {
+        let (by, request) = split_principal(request)?;
+        let step = match request.step() {
+            Step::Unspecified => {
+                return Err(Status::invalid_argument("invalid request: the step is missing"));
+            }
+            Step::CreateVolumes => VerifyStep::CreateVolumes,
+            Step::StartServices => VerifyStep::StartServices { ttl: Duration::from_millis(request.ttl_ms) },
+            Step::RecordSuccess => VerifyStep::Record { has_passed: true },
+            Step::RecordFailure => VerifyStep::Record { has_passed: false },
+        };
+        Ok(Response::new(wire_deployment(self.command(by, VerifyStack { name: request.name, step }).await?)))
+    }
+
     async fn remove(&self, request: Request<v1::RemoveStackRequest>) -> Reply<v1::RemoveStackResponse> {
         let (by, v1::RemoveStackRequest { name, volumes, undo }) = split_principal(request)?;
         let remove_volumes = volumes.then_some(volumes::undo_options(undo)?);
@@ -192,6 +207,10 @@ fn wire_stack(view: &StackView) -> v1::Stack {
         failed_service: Some(
             legacy_text::failed_service(&stack.status.message).unwrap_or_default().to_owned(),
         ),
+        verification: stack
+            .verification
+            .as_ref()
+            .map(|it| v1::Verification { at: it.at.as_micros(), has_passed: it.has_passed }),
         preview: stack.preview.clone().map(|it| v1::Preview {
             of: it.of,
             name: it.name,

@@ -24,7 +24,7 @@ use crate::task_streams::StreamReservation;
 
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time limit for an agent to open its stream after the leader has requested it.
-const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
+const AGENT_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the request to the leader is retried while no leader is available.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 const LEADER_RETRY_DELAY: Duration = Duration::from_millis(100);

@@ -69,6 +69,7 @@ pub fn engine(hostname: &str) -> EngineDescription {
         devices: [].into(),
         unsupported_limits: Default::default(),
         memory_limit_bytes: None,
+        lacks_ipv6_mtu: false,
     }
 }
 

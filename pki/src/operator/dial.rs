@@ -13,15 +13,14 @@ use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use swarm_model::OperatorRole;
-use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Uri};
 
 use super::{OperatorCredentials, operator_tls_config};
-use crate::dial::endpoint;
+use crate::dial::{endpoint, handshake, watched};
 use crate::identity::manager_server_name;
 use crate::tls::TlsError;
+use crate::watched_stream::WatchedStream;
 
 /// The timeout for the TCP connection and the TLS handshake with one manager.
 const PER_ADDRESS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -126,28 +125,24 @@ impl OperatorDialler {
         }
     }
 
-    async fn dial(&self) -> Result<TlsStream<TcpStream>, Unreachable> {
+    async fn dial(&self) -> Result<TlsStream<WatchedStream>, Unreachable> {
         let mut tried = Vec::new();
         for address in self.managers() {
-            match tokio::time::timeout(PER_ADDRESS_TIMEOUT, self.dial_at(&address)).await {
-                Ok(Ok(stream)) => {
+            let name = ServerName::try_from(manager_server_name(None)).expect("a unit is a DNS label");
+            match handshake(&address, name, self.config.load_full(), PER_ADDRESS_TIMEOUT).await {
+                Ok(stream) => {
                     self.move_to_front(&address);
-                    return Ok(stream);
+                    return Ok(watched(stream));
                 }
-                Ok(Err(error)) => tried.push((address, error.to_string())),
+                Err(error) if error.kind() != io::ErrorKind::TimedOut => {
+                    tried.push((address, error.to_string()))
+                }
                 Err(_) => {
                     tried.push((address, format!("timed out after {} s", PER_ADDRESS_TIMEOUT.as_secs())));
                 }
             }
         }
         Err(Unreachable(tried))
-    }
-
-    async fn dial_at(&self, address: &str) -> io::Result<TlsStream<TcpStream>> {
-        let name = ServerName::try_from(manager_server_name(None)).expect("a unit is a DNS label");
-        let stream = TcpStream::connect(address).await?;
-        stream.set_nodelay(true)?;
-        TlsConnector::from(self.config.load_full()).connect(name, stream).await
     }
 
     fn move_to_front(&self, address: &str) {

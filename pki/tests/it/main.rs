@@ -91,7 +91,7 @@ impl CertificateAuthority for FakeCa {
         &self,
         _: Request<v1::GetClockRequest>,
     ) -> Result<Response<v1::GetClockResponse>, Status> {
-        Ok(Response::new(v1::GetClockResponse { now: 0 }))
+        Ok(Response::new(v1::GetClockResponse::default()))
     }
 
     async fn issue_node_certificate(
@@ -206,7 +206,8 @@ async fn a_node_joins_with_the_token_and_is_identified_by_its_certificate() {
     let channel = Dialler::new(&loaded).unwrap().connect(&server.address).await.unwrap();
     CertificateAuthorityClient::new(channel).get_root(v1::GetRootRequest {}).await.unwrap();
     let callers = server.callers.lock().unwrap().clone();
-    assert_eq!(callers, [Caller::Anonymous, Caller::Anonymous, Caller::Node(*loaded.identity())]);
+    let anonymous = Caller::Anonymous(Some([127, 0, 0, 1].into()));
+    assert_eq!(callers, [anonymous, anonymous, Caller::Node(*loaded.identity())]);
 }
 
 #[tokio::test]

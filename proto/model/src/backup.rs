@@ -162,6 +162,9 @@ pub struct BackupSchedule {
     /// Set until a declared schedule has made a backup in its location.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first_backup: Option<FirstBackup>,
+    /// Whether the backups of the cluster state include the image store.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub has_images: bool,
 }
 
 /// The condition for a schedule's first backup, which is due as soon as the volume has data.
@@ -189,6 +192,7 @@ impl BackupSchedule {
     pub const DEFAULT_KEEP: u32 = 14;
     /// The first state format with schedules in Compose files, and with a schedule for the cluster state.
     pub const DECLARED_FORMAT: u32 = 14;
+    pub const IMAGES_FORMAT: u32 = 15;
 
     pub const PAUSED_MESSAGE: &str = "backups are paused to preserve the existing ones, because the volume's data was abandoned. \
          Restore the latest with `swarmctl volume restore`, or resume with `swarmctl volume backup \
@@ -213,6 +217,7 @@ impl BackupSchedule {
             inconsistency: None,
             declared_by: None,
             first_backup: None,
+            has_images: false,
         }
     }
 

@@ -89,6 +89,8 @@ pub struct Cluster {
     pub backups: Option<Box<crate::BackupSchedule>>,
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub docker_settings: DockerSettings,
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub rebuild: Option<Box<crate::Rebuild>>,
 }
 
 /// The settings that only `docker swarm init` and `docker swarm update` change.
@@ -199,6 +201,11 @@ pub struct NodeLossTimeouts {
     /// The timeout that replaces `host` while at least half of all nodes (two or more) are unresponsive.
     #[serde(rename = "many")]
     pub mass_outage: Duration,
+}
+
+impl NodeLossTimeouts {
+    /// For this long after a node has reported a slow link, its host gets the timeout of its agent.
+    pub const SLOW_LINK_PERIOD: Duration = Duration::from_hours(1);
 }
 
 impl Default for NodeLossTimeouts {

@@ -54,6 +54,7 @@ mod port;
 mod preview;
 mod project_record;
 mod readiness;
+mod rebuild;
 mod resources;
 mod route;
 pub mod route_options;
@@ -77,6 +78,7 @@ mod trash;
 mod unmount;
 mod validate;
 mod verb;
+mod verification;
 mod volume;
 mod volume_hold;
 mod volume_host_path;
@@ -150,6 +152,7 @@ pub use port::{
 pub use preview::{Preview, RestoredPreview};
 pub use project_record::{PathRecord, PathStorage, ProjectRecord};
 pub use readiness::{FailingCheck, PortStatus, ReadinessPolicy, WaivablePorts};
+pub use rebuild::Rebuild;
 pub use resources::{Limits, Resources, format_size};
 pub use route::{
     Cors, ForwardAuth, HostKeys, Hsts, HtpasswdError, MAX_HTPASSWD_BYTES, PasswordHash, ProxyOptions,
@@ -180,6 +183,7 @@ pub use trash::{DataRules, ProtectedPath, TrashAccess, TrashCause, TrashMetadata
 pub use unmount::{RemovedBinds, Unmount};
 pub use validate::{RouteError, check_docker_as_sent};
 pub use verb::Verb;
+pub use verification::Verification;
 pub use volume::{
     CopyProgress, Failover, MoveKey, MoveOrder, MoveStage, MoveState, NodeVolumes, Refresh, SendStage,
     SnapshotVersion, Volume, VolumeMove, VolumeScope, VolumeSize, WarmCopy,

@@ -70,6 +70,9 @@ pub struct EngineDescription {
     /// because managers evict tasks when `resources` shrinks, and an upgrade must move nothing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory_limit_bytes: Option<u64>,
+    /// Whether the host has a public IPv6 address, but an MTU between the nodes that is too small for tasks to use IPv6.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub lacks_ipv6_mtu: bool,
 }
 
 /// The cgroup limits that a node's kernel cannot apply. Nodes before state format 15 report none.

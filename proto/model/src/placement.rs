@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
+use crate::SystemFields;
 use crate::{EngineDescription, Node, NodeId, NodeRole, NodeSpec, Platform};
 
 /// The maximum length of a constraint, in bytes.
@@ -141,6 +142,14 @@ impl Constraint {
 
     /// Like [`Self::matches`], but takes the node's fields separately, for clients that have no [`Node`] value.
     pub fn matches_parts(&self, id: NodeId, spec: &NodeSpec, engine: &EngineDescription) -> bool {
+        for (list, is_met) in
+            [(spec.labels.met_constraints(), true), (spec.labels.unmet_constraints(), false)]
+        {
+            if list.is_some_and(|list| list.split(',').any(|it| Self::parse(it).is_ok_and(|it| it == *self)))
+            {
+                return is_met;
+            }
+        }
         let same = |actual: &str| actual.eq_ignore_ascii_case(&self.value);
         let label = |value: Option<&String>| same(value.map_or("", String::as_str));
         let holds = match &self.key {

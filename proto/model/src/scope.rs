@@ -33,7 +33,9 @@ impl Scope {
         check_patterns("image pattern", &self.images, "-_./:", is_lower_case)
     }
 
+    /// The copy that verifies a stack's backups has that stack's data, so it is in exactly the same scopes.
     pub fn allows_stack(&self, name: &str) -> bool {
+        let name = crate::Verification::source_of(name).unwrap_or(name);
         !name.is_empty() && matches_any(&self.stacks, name)
     }
 

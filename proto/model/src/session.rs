@@ -88,6 +88,8 @@ pub enum AgentMessage {
     Engine(EngineDescription),
     /// The node's tunnel keys, oldest first. If it has any, they are sent at session start and on every change.
     TunnelKeys(Vec<TunnelKey>),
+    /// Packets queue on the link to the manager, so heartbeats and probes may be seconds late.
+    SlowLink,
     /// The state of the encrypted tunnels. Sent at the start of a session and on every change.
     Encryption(EncryptionReport),
     /// The node's faults. Sent at the start of a session, on every change, and periodically.

@@ -27,6 +27,8 @@ pub struct Stack {
     pub status: StackStatus,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preview: Option<Preview>,
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub verification: Option<crate::Verification>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

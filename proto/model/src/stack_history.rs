@@ -89,6 +89,7 @@ mod tests {
             proven,
             status: StackStatus { state, since: Timestamp::ZERO, keep_failed: false, message },
             preview: None,
+            verification: None,
         }
     }
 

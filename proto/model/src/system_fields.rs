@@ -35,6 +35,12 @@ fields! {
     /// The `HOST:FILE` that first deployed a stack. `up` sets it on services and volumes.
     origin, set_origin: Option<&String> = "swarm.origin";
 
+    // Nodes.
+    /// The comma-separated constraints that a node meets in place of the nodes that it replaced in a rebuild.
+    met_constraints, set_met_constraints: Option<&String> = "swarm.constraints.met";
+    /// The constraints that exclude the node, because they excluded the nodes that it replaced.
+    unmet_constraints, set_unmet_constraints: Option<&String> = "swarm.constraints.unmet";
+
     // Services.
     /// Marks a service that `docker run` created.
     docker_container, set_docker_container: Option<DockerContainer> = "swarm.docker-container";

@@ -23,6 +23,7 @@ messages! {
         devices: decode_devices,
         unsupported_limits: or_empty,
         memory_limit_bytes,
+        lacks_ipv6_mtu,
     }
     UnsupportedLimits { memory, swap, cpu_quota, cpu_shares, cpuset, pids }
     Platform { os, arch; finish(canonical_platform) }

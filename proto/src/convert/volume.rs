@@ -33,6 +33,7 @@ messages! {
             inconsistency: None,
             declared_by: None,
             first_backup: None,
+            has_images: it.images.unwrap_or(false),
         }
         to_wire {
             place: Some((&it.location).into()),
@@ -43,6 +44,7 @@ messages! {
             failed_at: it.failure.as_ref().map_or(0, |failure| failure.at.as_micros()),
             is_paused: it.is_paused,
             knows_format_14: true,
+            images: it.has_images.then_some(true),
             inconsistency: it.inconsistency.to_wire(),
         }
     }

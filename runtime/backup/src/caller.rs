@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 use tokio::time::timeout;
 
 use crate::names::Backup;
@@ -15,7 +15,7 @@ use crate::{Job, PutResult, worker};
 
 /// The time limit for the destination's first response. The worker retries a failing store for half a minute.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// The time limit for sending or receiving one chunk, and for syncing the last chunks at the destination.
+/// The longest time without progress. It allows for syncing the last chunks at the destination.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A running worker process. Dropping it kills the process, and an unfinished backup never becomes visible.
@@ -23,6 +23,8 @@ pub struct Worker {
     _process: Child,
     stdin: ChildStdin,
     stdout: ChildStdout,
+    /// See [`crate::progress`].
+    progress: ChildStderr,
     /// The payload of the worker's first response.
     start_response: Bytes,
 }
@@ -35,19 +37,20 @@ impl Worker {
             .arg(worker::SUBCOMMAND)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            .stderr(Stdio::null())
+            .stderr(Stdio::piped())
             .current_dir("/")
             .kill_on_drop(true)
             .spawn()?;
         let piped = || io::Error::other("internal error: cannot open the pipes to the backup process");
         let stdin = process.stdin.take().ok_or_else(piped)?;
         let stdout = process.stdout.take().ok_or_else(piped)?;
-        let mut worker = Self { _process: process, stdin, stdout, start_response: Bytes::new() };
+        let progress = process.stderr.take().ok_or_else(piped)?;
+        let mut worker = Self { _process: process, progress, stdin, stdout, start_response: Bytes::new() };
         worker.send_frame(FrameKind::Start, &serde_json::to_vec(job)?).await?;
-        match timeout(START_TIMEOUT, worker.receive_frame()).await {
-            Ok(response) => worker.start_response = response?.1,
-            Err(_) => return Err(timeout_error(START_TIMEOUT)),
-        }
+        let uploads_layers =
+            matches!(&job.task, crate::BackupOperation::PutCluster { layers, .. } if !layers.is_empty());
+        worker.start_response =
+            worker.receive_frame(if uploads_layers { IDLE_TIMEOUT } else { START_TIMEOUT }).await?.1;
         Ok(worker)
     }
 
@@ -69,21 +72,12 @@ impl Worker {
     /// reason in `inconsistency`, the backup is marked as not consistent.
     pub async fn finish(mut self, inconsistency: Option<&str>) -> io::Result<PutResult> {
         self.send_frame(FrameKind::End, inconsistency.unwrap_or_default().as_bytes()).await?;
-        // The worker sends empty chunks while it reads the backup back, which can take hours.
-        loop {
-            let (kind, payload) = timeout(IDLE_TIMEOUT, self.receive_frame())
-                .await
-                .map_err(|_| timeout_error(IDLE_TIMEOUT))??;
-            if kind == FrameKind::End {
-                return Ok(serde_json::from_slice(&payload)?);
-            }
-        }
+        Ok(serde_json::from_slice(&self.receive_frame(IDLE_TIMEOUT).await?.1)?)
     }
 
     /// Returns the next chunk of the result, or `None` once the result is complete and intact.
     pub async fn next_chunk(&mut self) -> io::Result<Option<Bytes>> {
-        let (kind, bytes) =
-            timeout(IDLE_TIMEOUT, self.receive_frame()).await.map_err(|_| timeout_error(IDLE_TIMEOUT))??;
+        let (kind, bytes) = self.receive_frame(IDLE_TIMEOUT).await?;
         Ok(Some(bytes).filter(|_| kind != FrameKind::End))
     }
 
@@ -102,30 +96,45 @@ impl Worker {
             self.stdin.write_all(&head).await?;
             self.stdin.write_all(bytes).await
         };
-        match timeout(IDLE_TIMEOUT, write).await {
-            Ok(Ok(())) => Ok(()),
+        match while_progressing(&mut self.progress, IDLE_TIMEOUT, write).await? {
+            Ok(()) => Ok(()),
             // The worker has exited, so read the error that it reported.
-            Ok(Err(error)) => match timeout(START_TIMEOUT, self.receive_frame()).await {
-                Ok(Err(reason)) => Err(reason),
-                Ok(Ok(_)) | Err(_) => Err(error),
-            },
-            Err(_) => Err(timeout_error(IDLE_TIMEOUT)),
+            Err(error) => self.receive_frame(START_TIMEOUT).await.and(Err(error)),
         }
     }
 
-    async fn receive_frame(&mut self) -> io::Result<(FrameKind, Bytes)> {
+    async fn receive_frame(&mut self, limit: Duration) -> io::Result<(FrameKind, Bytes)> {
+        while_progressing(&mut self.progress, limit, Self::read_frame(&mut self.stdout)).await?
+    }
+
+    async fn read_frame(stdout: &mut ChildStdout) -> io::Result<(FrameKind, Bytes)> {
         let mut head = [0; HEADER_BYTES];
         let explain_eof = |error: io::Error| match error.kind() {
             io::ErrorKind::UnexpectedEof => io::Error::other("the backup process was killed"),
             _ => error,
         };
-        self.stdout.read_exact(&mut head).await.map_err(explain_eof)?;
+        stdout.read_exact(&mut head).await.map_err(explain_eof)?;
         let (kind, length) = FrameKind::decode_header(head)?;
         let mut bytes = vec![0; length];
-        self.stdout.read_exact(&mut bytes).await.map_err(explain_eof)?;
+        stdout.read_exact(&mut bytes).await.map_err(explain_eof)?;
         match kind {
             FrameKind::Failure => Err(io::Error::other(String::from_utf8_lossy(&bytes).into_owned())),
             FrameKind::Start | FrameKind::Chunk | FrameKind::End => Ok((kind, bytes.into())),
+        }
+    }
+}
+
+/// Waits for `work`, unless the worker reports no progress for `limit`.
+async fn while_progressing<T>(
+    progress: &mut (impl AsyncReadExt + Unpin),
+    limit: Duration,
+    work: impl Future<Output = T>,
+) -> io::Result<T> {
+    let mut work = std::pin::pin!(work);
+    loop {
+        tokio::select! {
+            done = timeout(limit, &mut work) => return done.map_err(|_| timeout_error(limit)),
+            Ok(_) = progress.read_u8() => {}
         }
     }
 }

@@ -8,7 +8,7 @@ const ACCESS_KEY_SETTING: &str = "aws_access_key_id";
 const SECRET_KEY_SETTING: &str = "aws_secret_access_key";
 const SESSION_TOKEN_SETTING: &str = "aws_session_token";
 
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub struct Credentials {
     pub(crate) key: String,
     pub(crate) secret: String,
@@ -29,6 +29,20 @@ impl Credentials {
         complete.ok_or_else(|| {
             format!("expected the lines {ACCESS_KEY_SETTING} = … and {SECRET_KEY_SETTING} = … in one profile")
         })
+    }
+
+    /// Returns a file that [`Self::parse`] accepts.
+    pub fn to_file(&self) -> String {
+        let settings = [
+            (ACCESS_KEY_SETTING, Some(&self.key)),
+            (SECRET_KEY_SETTING, Some(&self.secret)),
+            (SESSION_TOKEN_SETTING, self.token.as_ref()),
+        ];
+        let line = |(name, value): (&str, Option<&String>)| {
+            let quote = if value?.contains('"') { '\'' } else { '"' };
+            Some(format!("{name}={quote}{}{quote}\n", value?))
+        };
+        settings.into_iter().filter_map(line).collect()
     }
 }
 

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use rustix::fs::{
     AtFlags, CWD, Dir, Mode, OFlags, ResolveFlags, fstat, fstatvfs, mkdirat, openat, openat2, renameat, stat,
@@ -79,10 +79,10 @@ impl DirectoryStore {
         Ok(files)
     }
 
-    fn remove_stale_uploads(&self) -> io::Result<()> {
+    /// `now` is the time of a new file, because a NAS stamps files with its own clock.
+    fn remove_stale_uploads(&self, now: i64) -> io::Result<()> {
         for (name, found) in self.list_files()? {
-            let written = UNIX_EPOCH + Duration::from_secs(u64::try_from(found.st_mtime).unwrap_or(0));
-            let age = SystemTime::now().duration_since(written).unwrap_or_default();
+            let age = Duration::from_secs(u64::try_from(now.saturating_sub(found.st_mtime)).unwrap_or(0));
             if name.starts_with('.') && name.ends_with(PART_SUFFIX) && age > MAX_PART_FILE_AGE {
                 self.remove(&name)?;
             }
@@ -148,14 +148,14 @@ impl Store for DirectoryStore {
     }
 
     fn write(&self, final_name: &str) -> io::Result<Box<dyn Upload + '_>> {
-        self.remove_stale_uploads()?;
-        self.check_free_space()?;
-        let part_name = format!(".{final_name}{PART_SUFFIX}");
+        // The time makes the name unique, because an interrupted upload of the same layer may have left its file.
+        let part_name =
+            format!(".{final_name}.{}{PART_SUFFIX}", UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos());
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let output = openat(&self.directory, &part_name, flags, Mode::RUSR | Mode::WUSR);
         let output = File::from(output.map_err(|error| describe_error(error, &self.path))?);
         let final_name = final_name.to_owned();
-        Ok(Box::new(FileUpload {
+        let upload = FileUpload {
             store: self,
             output,
             part_name,
@@ -163,7 +163,10 @@ impl Store for DirectoryStore {
             bytes: 0,
             unsynced_bytes: 0,
             is_done: false,
-        }))
+        };
+        self.remove_stale_uploads(fstat(&upload.output)?.st_mtime)?;
+        self.check_free_space()?;
+        Ok(Box::new(upload))
     }
 
     fn remove(&self, file: &str) -> io::Result<()> {

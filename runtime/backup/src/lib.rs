@@ -11,17 +11,27 @@
 //! DESTINATION/NAME/20261223T222331.123Z.unverified          a mark; also `.verified` and `.inconsistent`
 //! ```
 #![forbid(unsafe_code)]
+#![cfg_attr(
+    not(target_os = "linux"),
+    allow(dead_code, reason = "clients on other systems only read backups")
+)]
 
 mod backoff;
+#[cfg(target_os = "linux")]
 mod caller;
+mod catalog;
 mod credentials;
+#[cfg(target_os = "linux")]
 mod directory;
 mod encryption;
+mod layers;
 mod names;
+mod progress;
 mod protocol;
 mod retention;
 mod s3_bucket;
 mod verify;
+#[cfg(target_os = "linux")]
 pub mod worker;
 
 use std::io::{self, Read, Write};
@@ -29,12 +39,15 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
+#[cfg(target_os = "linux")]
 pub use caller::Worker;
+pub use catalog::Catalog;
 pub use credentials::Credentials;
+pub use layers::{CLUSTER_PREFIX, Layer, LayerSource, layer_directory};
 pub use names::Backup;
 pub use retention::Retention;
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Destination {
     Directory {
         path: PathBuf,
@@ -82,6 +95,17 @@ pub enum BackupOperation {
         #[serde(default)]
         is_incomplete: bool,
     },
+    /// Like `Put`, for a backup of the cluster. First stores those of its image layers that the destination lacks.
+    PutCluster {
+        at_micros: u64,
+        retention: Option<Retention>,
+        recipients: Vec<String>,
+        layers: Vec<LayerSource>,
+    },
+    GetLayer {
+        file: String,
+        identity: String,
+    },
     /// Records that the other volumes of a backup's set were backed up too, so that it displaces older backups.
     Complete {
         backup: String,
@@ -123,6 +147,11 @@ trait Store {
 
     /// Whether the backups use space on the disk that holds the volumes.
     fn shares_volume_disk(&self) -> bool {
+        false
+    }
+
+    /// Whether a removed file turned out to stay as an old version.
+    fn keeps_removed_files(&self) -> bool {
         false
     }
 

@@ -78,7 +78,7 @@ impl Backup {
         })
     }
 
-    pub(crate) fn file_name(&self) -> String {
+    pub fn file_name(&self) -> String {
         format!("{}{FILE_EXTENSION}{}", self.name, if self.is_encrypted { ENCRYPTED_EXTENSION } else { "" })
     }
 

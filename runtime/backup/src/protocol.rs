@@ -6,7 +6,8 @@
 
 use std::io::{self, Read, Write};
 
-pub(crate) const MAX_FRAME_BYTES: usize = 1 << 20;
+/// The largest frame is a job, with about 350 bytes per image layer.
+pub(crate) const MAX_FRAME_BYTES: usize = 32 << 20;
 pub(crate) const HEADER_BYTES: usize = 5;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

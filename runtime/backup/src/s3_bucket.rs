@@ -5,6 +5,7 @@ mod multipart;
 mod request;
 mod xml;
 
+use std::cell::Cell;
 use std::io::{self, Read};
 use std::time::Duration;
 
@@ -23,9 +24,9 @@ use crate::{Credentials, Store, Upload};
 /// The minimum size of an upload part. Two parts are in memory at a time.
 const MIN_PART_BYTES: u64 = 16 << 20;
 const MAX_UPLOAD_PARTS: u64 = 10_000;
-/// How long a signed URL is valid. It must outlast six attempts of ten minutes each, plus the retry delays.
-const SIGNATURE_LIFETIME: Duration = Duration::from_secs(2 * 3600);
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a signed URL is valid. It must outlast six attempts to upload a part over a slow link.
+const SIGNATURE_LIFETIME: Duration = Duration::from_secs(24 * 3600);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The maximum number of pages in a bucket listing. A page has up to 1,000 objects.
 const MAX_LIST_PAGES: usize = 200;
 
@@ -35,6 +36,7 @@ pub(crate) struct Bucket {
     /// The prefix of every object key, ending in `/`.
     prefix: String,
     part_bytes: usize,
+    is_versioned: Cell<bool>,
     http: Client,
     runtime: Runtime,
 }
@@ -68,11 +70,13 @@ impl Bucket {
             .referer(false);
         // The default client fails to build on a host without CA certificates, which plain HTTP does not need.
         let http = if is_plain { http.tls_certs_only([]) } else { http };
-        let prefix = [prefix.trim_matches('/'), name, ""].join("/");
+        let prefix =
+            [prefix.trim_matches('/'), name].into_iter().filter(|it| !it.is_empty()).flat_map(|it| [it, "/"]);
         Ok(Self {
             bucket: found.map_err(|error| invalid(format!("{error}")))?,
             credentials,
-            prefix: prefix.trim_start_matches('/').to_owned(),
+            prefix: prefix.collect(),
+            is_versioned: Cell::new(false),
             part_bytes: 0,
             http: http.build().map_err(io::Error::other)?,
             runtime: Builder::new_multi_thread().worker_threads(1).enable_all().build()?,
@@ -148,6 +152,14 @@ impl Store for Bucket {
 
     fn remove(&self, file: &str) -> io::Result<()> {
         let request = self.signed_request(Method::Delete, &self.url(file), &[], Bytes::new());
-        ignore_not_found(self.runtime.block_on(request.send(|_, _| Ok(()))))
+        let is_marker =
+            request.send(|headers, _| Ok(headers.get("x-amz-delete-marker").is_some_and(|it| it == "true")));
+        ignore_not_found(
+            self.runtime.block_on(is_marker).map(|it| self.is_versioned.set(it || self.is_versioned.get())),
+        )
+    }
+
+    fn keeps_removed_files(&self) -> bool {
+        self.is_versioned.get()
     }
 }

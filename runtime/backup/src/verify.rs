@@ -1,23 +1,19 @@
 //! Checks that a restore could find and read a new backup.
 
 use std::io::{self, Read, Write};
-use std::time::{Duration, Instant};
 
 use swarm_errors::chain;
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::names::{Backup, Mark};
-use crate::{Store, backoff};
+use crate::{Store, backoff, progress};
 
 const BUFFER_BYTES: usize = 128 << 10;
-/// The interval of progress reports, far below the timeout after which the caller kills the worker.
-const REPORT_INTERVAL: Duration = Duration::from_secs(10);
-
 const LIST_PERMISSION: &str =
     "list the destination (on S3: s3:ListBucket, and s3:GetObject to read the file)";
 const READ_PERMISSION: &str = "read the file (on S3: s3:GetObject)";
 
-enum VerifyError {
+pub(crate) enum VerifyError {
     /// The checksum or the length is wrong.
     Corrupt(String),
     /// The check could not finish, so the file may be intact.
@@ -39,6 +35,7 @@ pub(crate) struct ChecksumWriter<W>(pub W, pub Xxh3);
 
 impl<W: Write> Write for ChecksumWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        progress::record();
         self.0.write(bytes).inspect(|length| self.1.update(&bytes[..*length]))
     }
 
@@ -54,16 +51,11 @@ pub(crate) fn remove_backup(store: &dyn Store, backup: &Backup) -> io::Result<()
 }
 
 /// Reads a new backup back, and clears its `unverified` mark if it has this checksum. A corrupt backup is removed; one
-/// that cannot be checked is kept with its mark. `report` is called periodically while data arrives.
-pub(crate) fn verify(
-    store: &dyn Store,
-    backup: &Backup,
-    checksum: u128,
-    report: impl FnMut() -> io::Result<()>,
-) -> io::Result<()> {
+/// that cannot be checked is kept with its mark.
+pub(crate) fn verify(store: &dyn Store, backup: &Backup, checksum: u128) -> io::Result<()> {
     let file = backup.file_name();
     let verified = wait_until_listed(store, backup)
-        .and_then(|()| read_back(store, backup, checksum, report))
+        .and_then(|()| read_back(store, &file, backup.bytes, checksum))
         .and_then(|()| {
             let cleared = store.remove(&backup.mark_name(Mark::Unverified)).or_else(|_| {
                 store.write_small(
@@ -109,25 +101,22 @@ fn wait_until_listed(store: &dyn Store, backup: &Backup) -> Result<(), VerifyErr
 }
 
 /// Compares the stored bytes, because the node has no key to decrypt them.
-fn read_back(
+pub(crate) fn read_back(
     store: &dyn Store,
-    backup: &Backup,
+    file: &str,
+    bytes: u64,
     expected: u128,
-    mut report: impl FnMut() -> io::Result<()>,
 ) -> Result<(), VerifyError> {
     let unverified = |error: io::Error| VerifyError::from_access_error(&error, READ_PERMISSION);
     // One more byte shows that the file is too long.
-    let mut file = store.read(&backup.file_name()).map_err(unverified)?.take(backup.bytes + 1);
-    let (mut buffer, mut checksum, mut next_report) = (vec![0; BUFFER_BYTES], Xxh3::new(), Instant::now());
+    let mut file = store.read(file).map_err(unverified)?.take(bytes + 1);
+    let (mut buffer, mut checksum) = (vec![0; BUFFER_BYTES], Xxh3::new());
     loop {
         match file.read(&mut buffer).map_err(unverified)? {
             0 if checksum.digest128() == expected => return Ok(()),
             0 => return Err(VerifyError::Corrupt("reading it back returned different data".to_owned())),
             length => checksum.update(&buffer[..length]),
         }
-        if Instant::now() >= next_report {
-            report().map_err(unverified)?;
-            next_report = Instant::now() + REPORT_INTERVAL;
-        }
+        progress::record();
     }
 }

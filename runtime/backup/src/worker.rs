@@ -13,17 +13,23 @@ use crate::names::{Backup, Mark};
 use crate::protocol::{self, ChunkReader, FrameKind};
 use crate::s3_bucket::Bucket;
 use crate::verify::{ChecksumWriter, remove_backup, verify};
-use crate::{BackupOperation, Destination, Job, PutResult, Retention, Store};
+use crate::{
+    BackupOperation, Destination, Job, PutResult, Retention, Store, layer_directory, layers, progress,
+};
 
 pub const SUBCOMMAND: &str = "backup-worker";
 /// zstd's default level, which compresses several hundred megabytes per second.
 const COMPRESSION_LEVEL: i32 = 3;
 const CHUNK_BYTES: usize = 128 << 10;
+/// Old versions are not deleted, because they are the bucket's protection against a compromised node.
+const VERSIONED_WARNING: &str = "the bucket keeps deleted backups as old versions, so --keep frees space only if a \
+    lifecycle rule expires noncurrent versions";
 
 /// Runs one job, which is read from stdin.
 pub fn main() -> ExitCode {
     // Yield the CPU to the other processes on this machine.
     let _ = rustix::process::nice(10);
+    std::thread::spawn(progress::report_to_caller);
     let mut output = io::stdout();
     match run_job(&mut io::stdin().lock(), &mut output) {
         Ok(()) => ExitCode::SUCCESS,
@@ -38,42 +44,48 @@ pub fn main() -> ExitCode {
 fn run_job(input: &mut impl Read, output: &mut impl Write) -> io::Result<()> {
     let (_, job) = protocol::read_frame(input)?;
     let Job { destination, name, task } = serde_json::from_slice(&job)?;
-    let store: Box<dyn Store> = match destination {
-        Destination::Directory { path, shared, protected_path } => {
-            let create = matches!(task, BackupOperation::Put { .. });
-            let has_none = |error: &io::Error| error.get_ref().is_some_and(|it| it.is::<NoBackups>());
-            match DirectoryStore::open(&path, &shared, &protected_path, &name, create) {
-                Err(error) if matches!(task, BackupOperation::Find) && has_none(&error) => {
-                    return send_list(|| Ok(Vec::new()), output);
-                }
-                store => Box::new(store?),
-            }
+    let upload_bytes = match task {
+        BackupOperation::Put { expected_bytes, .. } => Some(expected_bytes),
+        BackupOperation::PutCluster { .. } => Some(0),
+        BackupOperation::Complete { .. }
+        | BackupOperation::Get { .. }
+        | BackupOperation::GetLayer { .. }
+        | BackupOperation::List
+        | BackupOperation::Find => None,
+    };
+    let has_none = |error: &io::Error| error.get_ref().is_some_and(|it| it.is::<NoBackups>());
+    let store = match open_store(&destination, &name, upload_bytes) {
+        Err(error) if matches!(task, BackupOperation::Find) && has_none(&error) => {
+            return send_list(|| Ok(Vec::new()), output);
         }
-        Destination::Bucket { endpoint, region, bucket, prefix, credentials } => {
-            let bucket = Bucket::open(endpoint.as_deref(), region, bucket, &prefix, &name, credentials)?;
-            match task {
-                BackupOperation::Put { expected_bytes, .. } => {
-                    Box::new(bucket.with_archive_size(expected_bytes))
-                }
-                BackupOperation::Complete { .. }
-                | BackupOperation::Get { .. }
-                | BackupOperation::List
-                | BackupOperation::Find => Box::new(bucket),
-            }
-        }
+        store => store?,
     };
     match task {
         BackupOperation::Put { at_micros, retention, recipients, is_incomplete, .. } => {
-            let at = i64::try_from(at_micros).ok().and_then(|at| Timestamp::from_microsecond(at).ok());
-            let at = at
-                .ok_or_else(|| io::Error::other("cannot create the backup: its timestamp is out of range"))?;
-            upload_backup(
-                &*store,
-                Backup { is_incomplete, ..Backup::new(at, retention.is_some()) },
-                retention,
-                &recipients,
-                (input, output),
-            )
+            let backup = Backup { is_incomplete, ..new_backup(at_micros, retention)? };
+            send_result(&upload_backup(&*store, backup, retention, &recipients, (input, output))?, output)
+        }
+        BackupOperation::PutCluster { at_micros, retention, recipients, layers } => {
+            let backup = new_backup(at_micros, retention)?;
+            let largest = layers.iter().map(|it| it.layer.bytes).max();
+            let layer_store = open_store(&destination, &layer_directory(&name), largest)
+                .and_then(|it| layers::store(&*it, &*store, &backup, &layers, &recipients).map(|()| it));
+            // A backup without images needs no access to the layers. Its missing index only prevents their deletion.
+            let layer_store = if layers.is_empty() { layer_store.ok() } else { Some(layer_store?) };
+            let mut result = upload_backup(&*store, backup, retention, &recipients, (input, output))?;
+            if let Some(layer_store) = layer_store.filter(|_| retention.is_some())
+                && let Err(error) = layers::remove_unneeded(&*layer_store, &*store, &result.backup)
+            {
+                result
+                    .undeleted
+                    .get_or_insert(format!("cannot delete unused image layers: {}", chain(&error)));
+            }
+            send_result(&result, output)
+        }
+        BackupOperation::GetLayer { file, identity } => {
+            let layer = decrypt(&file, &identity, store.read(&file)?)?;
+            protocol::write_frame(output, FrameKind::Start, &[])?;
+            send_chunks(layer, output, |error| format!("layer {file} is corrupt or unreadable: {error}"))
         }
         BackupOperation::Complete { backup, retention } => {
             send_list(|| complete_backup(&*store, &backup, retention).map(|()| Vec::new()), output)
@@ -83,6 +95,33 @@ fn run_job(input: &mut impl Read, output: &mut impl Write) -> io::Result<()> {
         }
         BackupOperation::List | BackupOperation::Find => send_list(|| store.list(), output),
     }
+}
+
+/// `upload_bytes` is the size of the largest file to write, or `None` if the job adds no file.
+fn open_store(
+    destination: &Destination,
+    name: &str,
+    upload_bytes: Option<u64>,
+) -> io::Result<Box<dyn Store>> {
+    Ok(match destination.clone() {
+        Destination::Directory { path, shared, protected_path } => {
+            Box::new(DirectoryStore::open(&path, &shared, &protected_path, name, upload_bytes.is_some())?)
+        }
+        Destination::Bucket { endpoint, region, bucket, prefix, credentials } => {
+            let bucket = Bucket::open(endpoint.as_deref(), region, bucket, &prefix, name, credentials)?;
+            Box::new(bucket.with_archive_size(upload_bytes.unwrap_or(0)))
+        }
+    })
+}
+
+fn new_backup(at_micros: u64, retention: Option<Retention>) -> io::Result<Backup> {
+    let at = i64::try_from(at_micros).ok().and_then(|at| Timestamp::from_microsecond(at).ok());
+    let at = at.ok_or_else(|| io::Error::other("cannot create the backup: its timestamp is out of range"))?;
+    Ok(Backup::new(at, retention.is_some()))
+}
+
+fn send_result(result: &PutResult, output: &mut impl Write) -> io::Result<()> {
+    protocol::write_frame(output, FrameKind::End, &serde_json::to_vec(result)?)
 }
 
 fn send_list(list: impl FnOnce() -> io::Result<Vec<Backup>>, output: &mut impl Write) -> io::Result<()> {
@@ -99,7 +138,7 @@ fn upload_backup(
     retention: Option<Retention>,
     recipients: &[String],
     (input, output): (&mut impl Read, &mut impl Write),
-) -> io::Result<()> {
+) -> io::Result<PutResult> {
     let recipients = parse_recipients(recipients)?;
     backup.is_encrypted = !recipients.is_empty();
     let mut upload = ChecksumWriter(store.write(&backup.file_name())?, Xxh3::new());
@@ -118,10 +157,12 @@ fn upload_backup(
     let checksum = upload.1.digest128();
     drop(upload);
     backup.bytes = stored.inspect_err(|_| drop(remove_backup(store, &backup)))?;
-    verify(store, &backup, checksum, || protocol::write_frame(output, FrameKind::Chunk, &[]))?;
+    verify(store, &backup, checksum)?;
     let deleted = retention.map_or(Ok(()), |retention| remove_expired(store, retention, &backup.name));
     let undeleted = deleted.err().map(|error| format!("cannot delete older backups: {}", chain(&error)));
-    protocol::write_frame(output, FrameKind::End, &serde_json::to_vec(&PutResult { backup, undeleted })?)
+    let versioned =
+        (retention.is_some() && store.keeps_removed_files()).then(|| VERSIONED_WARNING.to_owned());
+    Ok(PutResult { backup, undeleted: undeleted.or(versioned) })
 }
 
 fn remove_expired(store: &dyn Store, retention: Retention, created: &str) -> io::Result<()> {
@@ -180,14 +221,26 @@ fn download_backup(
 ) -> io::Result<()> {
     let found = select_backup(store.list()?, name, backup)?;
     let file = store.read(&found.file_name())?;
-    let mut decoder =
+    let decoder =
         zstd::Decoder::new(if found.is_encrypted { decrypt(&found.name, identity, file)? } else { file })?;
     protocol::write_frame(output, FrameKind::Start, &serde_json::to_vec(&found)?)?;
+    send_chunks(decoder, output, |error| {
+        format!(
+            "backup {} is corrupt or unreadable: {error}; `swarmctl volume backups {name}` lists the others",
+            found.name
+        )
+    })
+}
+
+fn send_chunks(
+    mut content: impl Read,
+    output: &mut impl Write,
+    explain: impl Fn(&io::Error) -> String,
+) -> io::Result<()> {
     let mut chunk = vec![0; CHUNK_BYTES];
     loop {
-        let length = decoder.read(&mut chunk).map_err(|error| {
-            io::Error::new(error.kind(), format!("backup {} is corrupt or unreadable: {error}; `swarmctl volume backups {name}` lists the others", found.name))
-        })?;
+        let length =
+            content.read(&mut chunk).map_err(|error| io::Error::new(error.kind(), explain(&error)))?;
         if length == 0 {
             return protocol::write_frame(output, FrameKind::End, &[]);
         }

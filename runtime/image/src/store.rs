@@ -68,7 +68,7 @@ impl ContentStore {
         Ok(Self { blobs: blobs.into(), partial_blobs: PartialBlobs::default() })
     }
 
-    pub(crate) fn path(&self, digest: &Digest) -> PathBuf {
+    pub fn path(&self, digest: &Digest) -> PathBuf {
         self.blobs.join(digest.hex())
     }
 

@@ -260,10 +260,10 @@ pub enum ClusterCommand {
     Backups(super::BackupPlaceArgs),
     /// Restore a cluster backup with this node as the only manager
     Restore {
+        /// Backup file, or a backup location such as s3://BUCKET/PREFIX for its newest backup
         file: std::path::PathBuf,
-        /// File with the age private key that decrypts a backup from a backup location
-        #[arg(long, value_name = "FILE")]
-        identity: Option<std::path::PathBuf>,
+        #[command(flatten)]
+        access: super::BackupAccessArgs,
         /// Do not prompt for confirmation
         #[arg(short, long)]
         yes: bool,
@@ -276,6 +276,14 @@ pub enum ClusterCommand {
         /// Also remove the backup's workers from the cluster; use this if all machines are lost
         #[arg(long)]
         remove_workers: bool,
+    },
+    /// Rebuild a lost cluster on blank servers over SSH, with its images and volumes; repeat the command to resume
+    Rebuild(Box<super::RebuildArgs>),
+    /// Confirm that the original of a rebuilt cluster no longer runs, which resumes the backup schedules
+    ConfirmRebuild {
+        /// Do not prompt for confirmation
+        #[arg(short, long)]
+        yes: bool,
     },
     /// Make this manager the only manager, after the quorum is permanently lost
     Recover {

@@ -24,9 +24,12 @@ pub struct ClusterBackupArgs {
     /// Encrypt the backup with the key in this file, which is created if missing; store it separately from the backup
     #[arg(long, value_name = "FILE", requires = "file", conflicts_with_all = ["verify", "stored", "stop_schedule"])]
     pub key_file: Option<PathBuf>,
-    /// Include the images in the cluster's image store, which a restore then brings back
-    #[arg(long, requires = "file", conflicts_with_all = ["verify", "stored", "stop_schedule"])]
+    /// Include the images in the cluster's image store [default: as the schedule does; yes for a new schedule, no for a file]
+    #[arg(long, conflicts_with_all = ["verify", "stop_schedule"])]
     pub images: bool,
+    /// Leave the images out of the backups in a location
+    #[arg(long, conflicts_with_all = ["images", "file", "stop_schedule"])]
+    pub no_images: bool,
     /// Backup location: a directory on every manager, e.g. a mounted NAS, or s3://BUCKET/PREFIX [default: the
     /// schedule's location]
     #[arg(long, value_name = "PLACE")]
@@ -65,4 +68,23 @@ pub struct BackupPlaceArgs {
     pub quiet: bool,
     #[command(flatten)]
     pub format: FormatArgs,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct BackupAccessArgs {
+    /// File with the age private key that decrypts a backup from a backup location
+    #[arg(long, value_name = "FILE")]
+    pub identity: Option<PathBuf>,
+    /// URL of an S3-compatible store other than Amazon S3, e.g. https://s3.example.com
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "URL")]
+    pub endpoint: String,
+    /// S3 region [default: us-east-1]
+    #[arg(long, default_value = "", hide_default_value = true)]
+    pub region: String,
+    /// File with the S3 keys [default: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or else ~/.aws/credentials]
+    #[arg(long, value_name = "FILE")]
+    pub credentials: Option<PathBuf>,
+    /// Do not restore the images that a backup location has beside the backup
+    #[arg(long)]
+    pub no_images: bool,
 }

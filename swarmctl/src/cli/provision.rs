@@ -52,6 +52,34 @@ pub struct CreateClusterArgs {
 }
 
 #[derive(Debug, Args)]
+#[command(after_help = "Example:
+  swarmctl cluster rebuild --from s3://bucket/backups --identity backup.key root@192.0.2.11 root@192.0.2.12")]
+pub struct RebuildArgs {
+    /// Location of the cluster's backups, e.g. s3://BUCKET/PREFIX, or one backup in it
+    #[arg(long, value_name = "PLACE", requires = "identity")]
+    pub from: PathBuf,
+    #[command(flatten)]
+    pub access: super::BackupAccessArgs,
+    /// Name of the new context
+    #[arg(long, default_value = "rebuilt")]
+    pub name: String,
+    /// Number of hosts that become managers, starting with the first [default: as in the backup, as far as the hosts allow]
+    #[arg(long, value_name = "NUMBER")]
+    pub managers: Option<NonZeroUsize>,
+    /// Time limit for the services to become ready, after the volumes are restored
+    #[arg(long, default_value = "10m", value_parser = parse::duration, value_name = "DURATION")]
+    pub wait_timeout: Duration,
+    /// Only show the backups and check the servers
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Do not prompt for confirmation
+    #[arg(short, long)]
+    pub yes: bool,
+    #[command(flatten)]
+    pub new: NewHostsArgs,
+}
+
+#[derive(Debug, Args)]
 pub struct AddNodeArgs {
     /// Role of the new nodes
     #[arg(long, value_enum, default_value = "worker")]

@@ -100,6 +100,8 @@ pub enum StackCommand {
     },
     /// Restore the volumes of a stack from its own backups, or from those of another stack
     Restore(StackRestoreArgs),
+    /// Prove the backups of a stack: restore them into an isolated copy, wait until it is ready, and remove it
+    Verify(StackVerifyArgs),
     /// Remove stacks; their volumes are kept
     #[command(visible_aliases = ["remove", "down"])]
     Rm {
@@ -395,4 +397,16 @@ pub struct StackRestoreArgs {
     /// Delete the previous data at once, instead of keeping it for volume undo
     #[arg(long)]
     pub purge: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct StackVerifyArgs {
+    /// Stack whose backups to verify; it keeps running
+    pub name: String,
+    /// File with the age private key that decrypts the backups
+    #[arg(long, value_name = "FILE")]
+    pub identity: Option<std::path::PathBuf>,
+    /// Time limit for the copy to become ready
+    #[arg(long, value_parser = parse::duration, value_name = "DURATION", default_value = "10m")]
+    pub timeout: std::time::Duration,
 }

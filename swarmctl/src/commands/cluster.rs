@@ -5,20 +5,20 @@ use std::time::Duration;
 use swarm_proto::v1;
 
 use super::{alerts, autolock, encryption, proxy_settings, recovery, route};
-use crate::cli::{Availability, ClusterCommand, InitArgs, NodeLossArgs, Privileges, Role};
+use crate::cli::{Availability, ClusterCommand as Command, InitArgs, NodeLossArgs, Privileges, Role};
 use crate::client::Client;
 use crate::failure::{Failure, FailureCode, Result};
 use crate::output::{Format, Row, format_duration, print, rfc3339};
 
 const LEAVE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-pub async fn run(client: &Client, command: ClusterCommand) -> Result<()> {
+pub async fn run(client: &Client, command: Command) -> Result<()> {
     match command {
-        ClusterCommand::Create(_) | ClusterCommand::Upgrade(_) | ClusterCommand::Maintain(_) => {
+        Command::Create(_) | Command::Rebuild(_) | Command::Upgrade(_) | Command::Maintain(_) => {
             unreachable!("they connect over SSH")
         }
-        ClusterCommand::Init(init) => initialise(client, init).await?,
-        ClusterCommand::Update {
+        Command::Init(init) => initialise(client, init).await?,
+        Command::Update {
             cert_expiry,
             autolock,
             bind_path_add,
@@ -50,34 +50,35 @@ pub async fn run(client: &Client, command: ClusterCommand) -> Result<()> {
                 encryption::set(client, encrypt).await?;
             }
         }
-        ClusterCommand::TestAlert => alerts::test(client).await?,
-        ClusterCommand::Ca { rotate, detach, quiet } => super::ca::run(client, rotate, detach, quiet).await?,
-        ClusterCommand::UnlockKey { quiet, rotate } => autolock::show_key(client, quiet, rotate).await?,
-        ClusterCommand::Unlock => autolock::unlock(client).await?,
-        ClusterCommand::Backup(args) => super::cluster_backups::run(client, *args).await?,
-        ClusterCommand::Backups(args) => super::cluster_backups::list(client, &args).await?,
-        ClusterCommand::Restore { file, identity, yes, advertise_addr, data_path_addr, remove_workers } => {
+        Command::TestAlert => alerts::test(client).await?,
+        Command::Ca { rotate, detach, quiet } => super::ca::run(client, rotate, detach, quiet).await?,
+        Command::UnlockKey { quiet, rotate } => autolock::show_key(client, quiet, rotate).await?,
+        Command::Unlock => autolock::unlock(client).await?,
+        Command::Backup(args) => super::cluster_backups::run(client, *args).await?,
+        Command::Backups(args) => super::cluster_backups::list(client, &args).await?,
+        Command::Restore { file, access, yes, advertise_addr, data_path_addr, remove_workers } => {
             let [advertise_address, data_address] =
                 [advertise_addr, data_path_addr].map(Option::unwrap_or_default);
-            let header = v1::RestoreBegin { advertise_address, data_address, unlock_key: String::new() };
-            recovery::restore(client, &file, identity.as_deref(), yes, header, remove_workers).await?;
+            let header = v1::RestoreBegin { advertise_address, data_address, ..Default::default() };
+            recovery::restore(client, &file, &access, yes, header, remove_workers).await?;
         }
-        ClusterCommand::Recover { yes } => recovery::recover(client, yes).await?,
-        ClusterCommand::Join { token, managers, advertise_addr, data_path_addr } => {
+        Command::ConfirmRebuild { yes } => super::cluster_backups::confirm_rebuild(client, yes).await?,
+        Command::Recover { yes } => recovery::recover(client, yes).await?,
+        Command::Join { token, managers, advertise_addr, data_path_addr } => {
             let [advertise_address, data_address] =
                 [advertise_addr, data_path_addr].map(Option::unwrap_or_default);
             join(client, v1::JoinRequest { token, managers, advertise_address, data_address }).await?;
         }
-        ClusterCommand::Reconnect { managers, advertise_addr: advertise, data_path_addr: data } => {
+        Command::Reconnect { managers, advertise_addr: advertise, data_path_addr: data } => {
             reconnect(client, managers, advertise, data).await?;
         }
-        ClusterCommand::JoinToken { role, quiet, rotate } => join_token(client, role, quiet, rotate).await?,
-        ClusterCommand::Leave { force } => leave(client, force).await?,
-        ClusterCommand::OperatorToken(args) => super::operator::create_token(client, args).await?,
-        ClusterCommand::Operator(command) => super::operator::run(client, command).await?,
-        ClusterCommand::Info(args) => info(client, &args.format).await?,
-        ClusterCommand::Renew => renew(client).await?,
-        ClusterCommand::Doctor(args) => super::doctor::run(client, &args.format).await?,
+        Command::JoinToken { role, quiet, rotate } => join_token(client, role, quiet, rotate).await?,
+        Command::Leave { force } => leave(client, force).await?,
+        Command::OperatorToken(args) => super::operator::create_token(client, args).await?,
+        Command::Operator(command) => super::operator::run(client, command).await?,
+        Command::Info(args) => info(client, &args.format).await?,
+        Command::Renew => renew(client).await?,
+        Command::Doctor(args) => super::doctor::run(client, &args.format).await?,
     }
     Ok(())
 }
@@ -92,6 +93,7 @@ async fn renew(client: &Client) -> Result<()> {
 async fn join(client: &Client, request: v1::JoinRequest) -> Result<()> {
     let status = client.local("cluster join")?.join(request).await?.into_inner();
     let role = if status.role() == v1::NodeRole::Manager { "manager" } else { "worker" };
+    status.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     println!("This node ({}) joined the cluster as a {role}.", status.node_id);
     Ok(())
 }

@@ -22,6 +22,9 @@ pub async fn run(client: &Client, args: ClusterBackupArgs) -> Result<()> {
         println!("scheduled backups of the cluster are disabled; existing backups are kept");
         return Ok(());
     }
+    if args.images {
+        require_format(client, BackupSchedule::IMAGES_FORMAT, "images in a backup location").await?;
+    }
     let settings = merge_settings(&args, fetch(client, None).await?.schedule)?;
     let sets_schedule = args.every.is_some() || args.keep.or(args.keep_daily).or(args.keep_weekly).is_some();
     if sets_schedule && settings.every_ms == 0 {
@@ -47,6 +50,9 @@ pub async fn run(client: &Client, args: ClusterBackupArgs) -> Result<()> {
         let every = format_duration(settings.every_ms);
         client.clusters().set_backups(v1::SetClusterBackupsRequest { schedule: Some(settings) }).await?;
         println!("the cluster is backed up every {every}, and the newest {keep} will be kept");
+        if stored.rebuild.is_some() {
+            eprintln!("warning: the schedule runs only after swarmctl cluster confirm-rebuild");
+        }
     }
     Ok(())
 }
@@ -75,6 +81,7 @@ fn merge_settings(
     Ok(v1::BackupSchedule {
         place,
         recipients,
+        images: (args.images || args.no_images).then_some(args.images),
         every_ms: args.every.map_or(current.every_ms, |it| u64::try_from(it.as_millis()).unwrap_or(u64::MAX)),
         keep: args.keep.unwrap_or(current.keep),
         keep_daily: args.keep_daily.unwrap_or(current.keep_daily),
@@ -85,11 +92,18 @@ fn merge_settings(
 
 pub async fn list(client: &Client, args: &BackupPlaceArgs) -> Result<()> {
     require_format(client, BackupSchedule::DECLARED_FORMAT, "cluster backups").await?;
-    let schedule = fetch(client, None).await?.schedule;
+    let v1::ClusterBackups { schedule, rebuild, .. } = fetch(client, None).await?;
     if let Some(schedule) = schedule.as_ref().filter(|_| !args.quiet) {
         let to = schedule.place.clone().unwrap_or_default().to;
         eprintln!("the cluster is backed up to {to} every {}", format_duration(schedule.every_ms));
-        if schedule.is_paused {
+        if !schedule.images() {
+            eprintln!(
+                "these backups lack the images; to include them: swarmctl cluster backup --images --every INTERVAL"
+            );
+        }
+        if rebuild.is_some() {
+            eprintln!("backups are paused until the rebuild is confirmed: swarmctl cluster confirm-rebuild");
+        } else if schedule.is_paused {
             eprintln!("{}", BackupSchedule::CLUSTER_PAUSED_MESSAGE);
         } else if let Some(problem) = schedule_problem(schedule) {
             eprintln!("{problem}");
@@ -109,6 +123,27 @@ pub async fn list(client: &Client, args: &BackupPlaceArgs) -> Result<()> {
     )
 }
 
-async fn fetch(client: &Client, place: Option<v1::BackupPlace>) -> Result<v1::ClusterBackups> {
+pub async fn confirm_rebuild(client: &Client, yes: bool) -> Result<()> {
+    if fetch(client, None).await?.rebuild.is_none() {
+        println!("This cluster has no rebuild to confirm.");
+        return Ok(());
+    }
+    println!(
+        "The backup schedules will resume and delete old backups. Make sure that the original cluster no longer runs."
+    );
+    for volume in client.list_volumes().await?.iter().filter(|it| super::volume::restore_lost::is_lost(it)) {
+        eprintln!(
+            "warning: volume {0} is not restored; after the confirmation, use: swarmctl volume restore {0}",
+            volume.name
+        );
+    }
+    recovery::confirm(yes)?;
+    let step = v1::continue_rebuild_request::Step::Confirm.into();
+    client.clusters().continue_rebuild(v1::ContinueRebuildRequest { step }).await?;
+    println!("The rebuild is confirmed.");
+    Ok(())
+}
+
+pub async fn fetch(client: &Client, place: Option<v1::BackupPlace>) -> Result<v1::ClusterBackups> {
     Ok(client.clusters().get_backups(v1::GetClusterBackupsRequest { place }).await?.into_inner())
 }

@@ -2,6 +2,7 @@
 //!
 //! The managers produce the text. This module only lays it out.
 
+pub mod backups;
 mod explain_text;
 mod json;
 mod status_text;
@@ -25,6 +26,9 @@ const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J\x1b[3J";
 
 /// Prints the cluster overview. The exit code is 0 if there are no problems, otherwise 1.
 pub async fn status(client: &Client, args: &StatusArgs) -> Result<ExitCode> {
+    if args.backups {
+        return backups::show(client, &args.format.format).await.map(|()| ExitCode::SUCCESS);
+    }
     if args.watch {
         return watch(client, &args.format.format).await;
     }

@@ -1,4 +1,4 @@
-//! `cluster create`, `node add`, `cluster upgrade` and `cluster maintain`.
+//! `cluster create`, `cluster rebuild`, `node add`, `cluster upgrade` and `cluster maintain`.
 //!
 //! The commands store no progress on the client. Each run reads the state of the hosts and the cluster. Join tokens and
 //! unlock keys travel only inside API calls through the SSH tunnel.
@@ -9,9 +9,11 @@ mod host;
 mod join;
 mod maintain;
 mod package;
+mod rebuild;
 mod requirements;
 mod upgrade;
 
 pub use join::{add, create};
 pub use maintain::maintain;
+pub use rebuild::rebuild;
 pub use upgrade::upgrade;

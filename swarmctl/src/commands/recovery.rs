@@ -1,6 +1,8 @@
 //! Disaster recovery: `cluster backup`, `cluster restore` and `cluster recover`.
 
 mod backup_file;
+mod location;
+pub mod source;
 
 use std::fs::{File, OpenOptions};
 use std::io::{BufRead, IsTerminal, Read, Write};
@@ -14,13 +16,13 @@ use swarm_proto::backup::{BackupDecoder, BackupError};
 use swarm_proto::v1;
 use tokio_stream::StreamExt;
 
-use super::autolock::read_key;
+use self::source::ClusterBackup;
 use crate::atomic_file::AtomicFile;
+use crate::cli::BackupAccessArgs;
 use crate::client::Client;
 use crate::failure::{Failure, Result};
 use crate::output::{format_size, rfc3339};
 
-const CHUNK_BYTES: usize = 256 << 10;
 const MAX_SHOWN_MANAGERS: usize = 15;
 
 /// Downloads a backup and validates it while writing. The file gets its final name only once it is complete.
@@ -121,47 +123,14 @@ fn load_or_create_key(path: &Path) -> Result<String> {
 }
 
 pub fn verify(path: &Path, identity: Option<&Path>) -> Result<()> {
-    let header = read_header(path, identity)?;
+    let backup = ClusterBackup::from_file(path, identity)?;
     println!("{} is a valid backup.", path.display());
-    print_header(&header, path);
+    backup.print();
     Ok(())
-}
-
-/// Validates the whole backup file and returns its header.
-fn read_header(path: &Path, identity: Option<&Path>) -> Result<v1::BackupHeader> {
-    let shown = path.display().to_string();
-    let read_failure = |error: std::io::Error| Failure::unreadable(&shown, error);
-    let mut file = backup_file::open(path, identity)?;
-    let mut reader = BackupDecoder::default();
-    let mut buffer = vec![0; CHUNK_BYTES];
-    loop {
-        let count = file.read(&mut buffer).map_err(read_failure)?;
-        if count == 0 {
-            return reader.finish().map_err(|error| invalid_backup(&shown, &error));
-        }
-        reader.push(&buffer[..count]).map_err(|error| invalid_backup(&shown, &error))?;
-    }
 }
 
 fn invalid_backup(what: &str, error: &BackupError) -> Failure {
     Failure::failed(format!("{what} is not a valid backup")).cause(error.to_string())
-}
-
-fn print_header(header: &v1::BackupHeader, path: &Path) {
-    let state = header.state.clone().unwrap_or_default();
-    println!("  cluster     {}", state.cluster_id);
-    let created = rfc3339(header.taken_at);
-    println!("  created     {created}, at Raft index {}, term {}", state.index, state.term);
-    println!("  last change {}", rfc3339(state.at));
-    println!("  contains    {}", format_counts(&state));
-    println!("  images      {}", image_summary(header.images.as_ref()));
-    println!("  managers    {}", format_managers(&state.managers));
-    let encrypted = match header.unlock_key_id.as_str() {
-        "" if backup_file::is_encrypted(path) => "with age".to_owned(),
-        "" => "no (contains the CA private key in plain text)".to_owned(),
-        id => format!("with unlock key {id}"),
-    };
-    println!("  encrypted   {encrypted}");
 }
 
 fn format_counts(state: &v1::StateSummary) -> String {
@@ -184,14 +153,14 @@ fn format_managers(managers: &[v1::ManagerSummary]) -> String {
 pub async fn restore(
     client: &Client,
     path: &Path,
-    identity: Option<&Path>,
+    access: &BackupAccessArgs,
     yes: bool,
     begin: v1::RestoreBegin,
     remove_workers: bool,
 ) -> Result<()> {
-    let header = read_header(path, identity)?;
-    println!("Restoring {}:", path.display());
-    print_header(&header, path);
+    let backup = ClusterBackup::find(path, access).await?;
+    println!("Restoring {}:", backup.name);
+    backup.print();
     let workers = if remove_workers {
         "All workers will be removed"
     } else {
@@ -203,13 +172,7 @@ pub async fn restore(
          still running."
     );
     confirm(yes)?;
-    let unlock_key = if header.unlock_key_id.is_empty() { String::new() } else { read_key().await? };
-    let begin = v1::RestoreBegin { unlock_key, ..begin };
-    let response = client
-        .local("cluster restore")?
-        .restore(restore_requests(backup_file::open(path, identity)?, begin))
-        .await?
-        .into_inner();
+    let response = backup.restore(client.local("cluster restore")?, begin).await?;
     let node = response.status.unwrap_or_default().node_id;
     println!("Restored: this node ({node}) is the only manager, at {}.", response.address);
     if remove_workers {
@@ -219,7 +182,7 @@ pub async fn restore(
                 .hint("swarmctl node ls; swarmctl node rm --force NODE")
         });
     }
-    let old_managers = header.state.unwrap_or_default().managers;
+    let old_managers = backup.header.state.unwrap_or_default().managers;
     if !old_managers.iter().any(|manager| manager.address == response.address) {
         println!(
             "Workers still use the old manager addresses: {}. To connect a worker to this node, run \
@@ -244,21 +207,6 @@ async fn remove_other_nodes(client: &Client, own_id: &str) -> Result<()> {
         "Next: swarmctl cluster join-token worker; after the new nodes have joined: swarmctl volume restore --all"
     );
     Ok(())
-}
-
-/// Streams the file in chunks. A read error stops the upload, and the daemon rejects the backup as truncated.
-fn restore_requests(
-    file: Box<dyn Read + Send>,
-    begin: v1::RestoreBegin,
-) -> impl tokio_stream::Stream<Item = v1::RestoreRequest> + use<> {
-    let first = v1::RestoreRequest { begin: Some(begin), ..v1::RestoreRequest::default() };
-    let chunks = futures_util::stream::unfold(file, |mut file| async move {
-        let mut data = vec![0; CHUNK_BYTES];
-        let count = file.read(&mut data).ok().filter(|count| *count > 0)?;
-        data.truncate(count);
-        Some((v1::RestoreRequest { begin: None, data: data.into() }, file))
-    });
-    tokio_stream::once(first).chain(chunks)
 }
 
 pub async fn recover(client: &Client, yes: bool) -> Result<()> {

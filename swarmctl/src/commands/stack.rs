@@ -5,6 +5,7 @@ mod foreground;
 mod plan;
 mod removal;
 mod revisions;
+mod verify;
 
 use std::process::ExitCode;
 
@@ -82,6 +83,7 @@ pub async fn run(client: &Client, command: StackCommand) -> Result<ExitCode> {
             let name = resolve_name(client, name, &ProjectArgs::default()).await?;
             return revisions::roll_back(client, name, to.unwrap_or(0), dry_run, &wait).await;
         }
+        StackCommand::Verify(args) => verify::run(client, &args).await?,
         StackCommand::Restore(args) => super::stack_restore::run(client, &args).await?,
         StackCommand::Rm { names, volumes, purge, wait } => {
             for_each_name(&names, async |name| removal::remove(client, name, volumes, purge, &wait).await)

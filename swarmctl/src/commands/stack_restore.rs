@@ -1,6 +1,6 @@
 //! `stack restore`: restores the volumes of a stack from its own backups, or from those of another stack.
 
-mod volumes;
+pub mod volumes;
 
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;

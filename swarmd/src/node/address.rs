@@ -1,6 +1,6 @@
 //! Determines this node's addresses from the operator's flags or from the machine's interfaces.
 
-use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddrV4};
 
 use anyhow::{Context, bail, ensure};
 
@@ -34,6 +34,10 @@ impl NodeAddresses {
 /// advertised address may belong to a router, and `data` must then be given. Fails if this machine lacks the data
 /// address or has no default route.
 pub fn resolve_addresses(advertise: &str, data: &str) -> anyhow::Result<NodeAddresses> {
+    if advertise.matches(':').count() > 1 || data.contains(':') && data.parse::<SocketAddrV4>().is_err() {
+        bail!("cannot use an IPv6 address: nodes reach each other only over IPv4; {IPV4_ADVICE}");
+    }
+
     let local =
         LocalAddresses(swarm_network::host_addresses().context("cannot read this machine's addresses")?);
     if advertise.is_empty() {
@@ -46,18 +50,13 @@ pub fn resolve_addresses(advertise: &str, data: &str) -> anyhow::Result<NodeAddr
 
 /// Whether `address` is the wildcard or belongs to this host. Usually one route lookup; no packet is sent.
 pub fn is_usable(address: Ipv4Addr) -> bool {
-    let source = || {
-        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-        socket.connect((address, 9))?;
-        socket.local_addr()
-    };
     let is_listed =
         || swarm_network::host_addresses().map_or(true, |local| local.iter().any(|(_, it)| *it == address));
     // For a secondary address, the kernel picks the primary address as the source, so a mismatch falls back to
     // searching all interfaces.
     address.is_unspecified()
         || address.is_loopback()
-        || source().is_ok_and(|it| it.ip() == address)
+        || swarm_agent::source_address(address) == Some(address)
         || is_listed()
 }
 
@@ -113,20 +112,39 @@ impl LocalAddresses {
     }
 }
 
-/// Returns the source address that this machine uses for the default route. No packet is sent.
+/// Returns the source address that this machine uses for the default route.
 fn default_route_address() -> anyhow::Result<Ipv4Addr> {
     // A documentation address (RFC 5737) matches only the default route.
-    let find = || {
-        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-        socket.connect((Ipv4Addr::new(203, 0, 113, 1), 9))?;
-        socket.local_addr()
-    };
-    match find() {
-        Ok(std::net::SocketAddr::V4(address)) => Ok(*address.ip()),
-        Ok(_) | Err(_) => bail!(
-            "cannot detect this machine's address: no default route; specify the address with --advertise-addr"
-        ),
+    if let Some(address) = swarm_agent::source_address(Ipv4Addr::new(203, 0, 113, 1)) {
+        return Ok(address);
     }
+    require_ipv4().map_err(|error| anyhow::anyhow!("{error}; {IPV4_ADVICE}"))?;
+    bail!("cannot detect this machine's address: no default route; specify the address with --advertise-addr")
+}
+
+pub const IPV4_ADVICE: &str = "give each host an IPv4 address, e.g. in a private network or a VPN";
+
+/// Fails on a host that has only IPv6.
+pub fn require_ipv4() -> anyhow::Result<()> {
+    let has_ipv4 = swarm_network::host_addresses()?.iter().any(|(_, it)| !it.is_loopback());
+    ensure!(
+        has_ipv4 || !has_public_ipv6(),
+        "this machine has only IPv6, but nodes reach each other over IPv4"
+    );
+    Ok(())
+}
+
+/// Whether visitors may come over IPv6, for which the MTU of the interface with `data_address` is too small.
+pub fn lacks_ipv6_mtu(data_address: Ipv4Addr) -> bool {
+    has_public_ipv6()
+        && swarm_network::examine_host_network(data_address)
+            .is_ok_and(|it| it.mtu.is_some_and(|mtu| mtu < swarm_agent::host_checks::MIN_IPV6_MTU))
+}
+
+/// Whether an interface has an address in 2000::/3.
+fn has_public_ipv6() -> bool {
+    std::fs::read_to_string("/proc/net/if_inet6")
+        .is_ok_and(|it| it.lines().any(|line| line.starts_with(['2', '3'])))
 }
 
 #[derive(Debug, thiserror::Error)]

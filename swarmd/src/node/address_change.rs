@@ -96,9 +96,7 @@ impl Node {
         }
         let next = with_requested_addresses(&record, &request, self.config.listen)?;
         if next != record {
-            DataDir::new(&self.config).save_record(&next)?;
-            log_change(&record, &next);
-            self.restart(Some(next)).await?;
+            self.change_addresses(&record, next).await?;
         }
         if let Some(member) = &*self.membership.lock().await {
             let known = member.managers().addresses();
@@ -126,7 +124,18 @@ impl Node {
         tokio::time::timeout(CONNECT_TIMEOUT, connected).await.unwrap_or(Ok(()))
     }
 
-    async fn current_record(&self) -> Option<MembershipRecord> {
+    /// The caller must hold `change_lock`.
+    pub(super) async fn change_addresses(
+        &self,
+        record: &MembershipRecord,
+        next: MembershipRecord,
+    ) -> anyhow::Result<()> {
+        DataDir::new(&self.config).save_record(&next)?;
+        log_change(record, &next);
+        self.restart(Some(next)).await
+    }
+
+    pub(super) async fn current_record(&self) -> Option<MembershipRecord> {
         self.membership.lock().await.as_ref().map(|member| member.record().clone())
     }
 

@@ -19,7 +19,7 @@ use super::address::ForeignAddress;
 use super::address_change::with_host_addresses;
 use super::data_dir::{DataDir, MembershipRecord, RaftMembership, wildcard_address};
 use super::membership::{ClusterSource, Membership, clean_up_offline, join_request};
-use super::recovery::UploadedBackup;
+use super::recovery::{UploadedBackup, restore_layer};
 use super::suspension::Suspension;
 use super::{CHANGE_LOCK_TIMEOUT, Node, RenewalReason, address, doctor, gateway_pool, shutdown};
 
@@ -43,6 +43,7 @@ impl LocalService {
             ipv4_forwarding_off: forwarding.is_ok_and(|it| it.trim() == "0"),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             hostname: node.config.hostname.clone(),
+            state_format: swarm_model::STATE_FORMAT,
             ..Default::default()
         };
         if let Some(membership) = &*node.membership.lock().await {
@@ -194,11 +195,14 @@ impl Local for LocalService {
             let _change = service.0.change_lock.lock().await;
             if service.0.can_rejoin(&request.managers).await {
                 service.rejoin(request).await.map_err(|error| to_status(&error))?;
-            } else {
-                service.ensure_not_member().await?;
-                service.join(request).await.map_err(|error| to_status(&error))?;
+                return Ok(service.status_response().await);
             }
-            Ok(service.status_response().await)
+            service.ensure_not_member().await?;
+            let has_default_address = request.advertise_address.is_empty() && request.data_address.is_empty();
+            service.join(request).await.map_err(|error| to_status(&error))?;
+            let warnings =
+                service.0.prove_path(has_default_address).await.map_err(|error| to_status(&error))?;
+            Ok(service.status_response().await.map(|status| v1::LocalStatus { warnings, ..status }))
         })
         .await
     }
@@ -252,11 +256,27 @@ impl Local for LocalService {
         let upload = UploadedBackup::receive(request.into_inner(), &data_dir)
             .await
             .map_err(|error| to_status(&error))?;
-        let _change = self.0.change_lock.lock().await;
-        self.ensure_not_member().await?;
-        let restored = self.0.restore(upload).await.map_err(|error| to_status(&error))?;
+        let service = Self(Arc::clone(&self.0));
+        let restored = run_to_completion(async move {
+            let _change = service.0.change_lock.lock().await;
+            service.ensure_not_member().await?;
+            service.0.restore(upload).await.map_err(|error| to_status(&error))
+        })
+        .await?;
         let status = Some(self.status_response().await.into_inner());
         Ok(Response::new(v1::RestoreResponse { status, ..restored }))
+    }
+
+    async fn restore_layer(
+        &self,
+        request: Request<v1::RestoreLayerRequest>,
+    ) -> Result<Response<v1::RestoreLayerResponse>, Status> {
+        let _change = self.0.change_lock.lock().await;
+        self.ensure_not_member().await?;
+        restore_layer(request.into_inner(), &DataDir::new(&self.0.config))
+            .await
+            .map_err(|error| to_status(&error))?;
+        Ok(Response::new(v1::RestoreLayerResponse {}))
     }
 
     async fn recover(
@@ -378,6 +398,11 @@ impl LocalService {
         let host = Host { directory: node.config.data_dir.clone(), data_address, other_disks: Vec::new() };
         let checks = tokio::task::spawn_blocking(move || host.findings(ReportKind::ClusterDoctor).collect());
         let mut findings: Vec<Finding> = checks.await?;
+        findings.extend(
+            address::require_ipv4()
+                .err()
+                .map(|error| Finding::failure("address", error.to_string(), address::IPV4_ADVICE)),
+        );
         if node.locked_key.lock().await.is_some() {
             findings.push(doctor::locked_finding());
         }

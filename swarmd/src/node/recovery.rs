@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use anyhow::Context;
+use swarm_backup::{BackupOperation, Credentials, Destination, Job, Worker};
+use swarm_image::{ContentStore, Digest};
 use swarm_manager::LocalManagerState;
 use swarm_manager::backup::{self, BackupReader};
 use swarm_manager::keys::UnlockKey;
-use swarm_model::MANAGER_PORT;
+use swarm_model::{BackupLocation, MANAGER_PORT};
 use swarm_proto::v1;
 use tonic::{Status, Streaming};
 use tracing::{info, warn};
@@ -56,11 +58,41 @@ impl UploadedBackup {
     }
 }
 
+/// Downloads a layer into the image store of the manager that this node is about to become.
+pub async fn restore_layer(request: v1::RestoreLayerRequest, data_dir: &DataDir) -> anyhow::Result<()> {
+    let v1::RestoreLayerRequest { place, directory: name, file, digest, identity } = request;
+    let (digest, place): (Digest, _) = (digest.parse()?, place.unwrap_or_default());
+    let store = ContentStore::open(data_dir.manager_dir().join("images"))?;
+    if store.contains(&digest) {
+        return Ok(());
+    }
+    let destination = match BackupLocation::try_from(&place)? {
+        BackupLocation::Directory { path } => {
+            Destination::Directory { path: path.into(), shared: Vec::new(), protected_path: "/".into() }
+        }
+        BackupLocation::Bucket { bucket, prefix, endpoint, region, secret: _ } => {
+            let credentials = Credentials::parse(&place.credentials).map_err(anyhow::Error::msg)?;
+            Destination::Bucket { endpoint, region, bucket, prefix, credentials }
+        }
+    };
+    let mut worker =
+        Worker::start(&Job { destination, name, task: BackupOperation::GetLayer { file, identity } }).await?;
+    let mut writer = store.writer()?;
+    while let Some(chunk) = worker.next_chunk().await? {
+        writer = tokio::task::spawn_blocking(move || writer.write(&chunk).map(|()| writer)).await??;
+    }
+    let blob = writer.finish();
+    anyhow::ensure!(*blob.digest() == digest, "the backup of layer {digest} is corrupt");
+    tokio::task::spawn_blocking(|| blob.commit()).await??;
+    Ok(())
+}
+
 impl Node {
     /// Restores a cluster from a backup. The node must not be in a cluster. Fails if an address is unusable, the port
     /// is in use, or a disk write fails; the node then stays outside any cluster.
     pub async fn restore(&self, upload: UploadedBackup) -> anyhow::Result<v1::RestoreResponse> {
-        let UploadedBackup { options, backup } = upload;
+        let UploadedBackup { options, mut backup } = upload;
+        backup.is_rebuild = options.rebuild;
         let addresses = address::resolve_addresses(&options.advertise_address, &options.data_address)?;
         let state = backup.state.clone();
         // Listens on the former managers' port, because the other nodes will connect to that port.

@@ -48,6 +48,7 @@ pub fn engine(host: usize) -> EngineDescription {
         devices: [].into(),
         unsupported_limits: Default::default(),
         memory_limit_bytes: None,
+        lacks_ipv6_mtu: false,
     }
 }
 

@@ -25,6 +25,7 @@ mod peers;
 pub mod placement;
 pub mod preview;
 pub mod ready;
+pub mod rebuild;
 pub mod scheduler;
 pub mod secret;
 pub mod shop;

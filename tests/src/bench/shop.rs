@@ -1,7 +1,7 @@
 //! Runs the example shop on three hosts while customers place orders at each host. Deploys and updates the shop, kills
 //! the hosts one by one and all at once, and moves the database. No confirmed order may be lost.
 
-mod customers;
+pub(super) mod customers;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -14,6 +14,8 @@ use super::statistics::{Timings, rounded};
 use crate::e2e::{Cluster, eventually};
 use customers::Customers;
 
+pub(super) const LIST_ORDERS: &str =
+    "PGPASSWORD=$(cat /run/secrets/database-password) psql -h /tmp -U shop -Atc 'select article from orders'";
 const NODES: u16 = 3;
 /// The wait after a fault, long enough for orders to succeed again.
 const RECOVERY_WAIT: Duration = Duration::from_secs(12);
@@ -45,12 +47,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     if let Some(base) = &options.base {
         cluster.ctl_ok(&["image", "load", "-i", base.to_str().context("a path in UTF-8")?]);
     }
-    let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/examples/shop");
-    ensure!(
-        Command::new("cp").arg("-r").arg(example).arg(cluster.directory()).status()?.success(),
-        "no copy"
-    );
-    let source = cluster.directory().join("shop");
+    let source = copy_example(&cluster)?;
     let mut shop = Shop { cluster, source, report: Report::new(&["SHOP", "FIGURE", "OF"]) };
     shop.deploy()?;
     let customers = Customers::start(&shop.cluster, NODES);
@@ -63,6 +60,15 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     shop.ctl("down --volumes")?;
     shop.cluster.finish();
     Ok(shop.report)
+}
+
+pub(super) fn copy_example(cluster: &Cluster) -> anyhow::Result<PathBuf> {
+    let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/examples/shop");
+    ensure!(
+        Command::new("cp").arg("-r").arg(example).arg(cluster.directory()).status()?.success(),
+        "no copy"
+    );
+    Ok(cluster.directory().join("shop"))
 }
 
 impl Shop {
@@ -165,8 +171,7 @@ impl Shop {
     }
 
     fn check_orders(&mut self, confirmed: &[String]) -> anyhow::Result<()> {
-        let query = "PGPASSWORD=$(cat /run/secrets/database-password) psql -h /tmp -U shop -Atc 'select article from orders'";
-        let stored = self.cluster.ctl_ok(&["exec", "shop_db", "sh", "-c", query]);
+        let stored = self.cluster.ctl_ok(&["exec", "shop_db", "sh", "-c", LIST_ORDERS]);
         let stored: std::collections::BTreeSet<&str> = stored.lines().collect();
         let lost: Vec<_> = confirmed.iter().filter(|order| !stored.contains(order.as_str())).collect();
         ensure!(lost.is_empty(), "these orders were confirmed, and are lost: {lost:?}");

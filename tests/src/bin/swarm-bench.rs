@@ -4,8 +4,8 @@ use clap::{Parser, Subcommand};
 use swarm_runtime::allocator::Allocator;
 use swarm_tests::bench::{
     backup, balance, build, commit, dashboard, docker_api, exec, failover, fleet, idle, ingress, logs, moves,
-    network, node_loss, outliers, overview, peer_distribution, placement, preview, ready, scheduler, secret,
-    shop, start, store, submit, undo, up, volume, wake,
+    network, node_loss, outliers, overview, peer_distribution, placement, preview, ready, rebuild, scheduler,
+    secret, shop, start, store, submit, undo, up, volume, wake,
 };
 use tracing_subscriber::EnvFilter;
 
@@ -88,6 +88,8 @@ enum Benchmark {
     Wake(wake::Options),
     /// The example's shop under load: deployments, lost hosts, a move of its database, a power cut; lost orders (root)
     Shop(shop::Options),
+    /// The example shop loses all servers and is rebuilt from a bucket: lost orders and time (root)
+    Rebuild(rebuild::Options),
     #[command(hide = true)]
     FleetManager(fleet::ServeOptions),
 }
@@ -139,6 +141,7 @@ fn main() -> anyhow::Result<()> {
         Benchmark::Preview(options) => preview::run(options)?,
         Benchmark::Ready(options) => ready::run(options)?,
         Benchmark::Wake(options) => wake::run(options)?,
+        Benchmark::Rebuild(options) => rebuild::run(options)?,
         Benchmark::Shop(options) => shop::run(options)?,
         Benchmark::FleetManager(options) => return fleet::serve(options),
     };

@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use swarm_test_support::Deadline;
-use swarm_tests::e2e::{Arguments, Cluster, Options, ensure, eventually, try_get};
+use swarm_tests::e2e::{Arguments, Cluster, Laptop, Options, ensure, eventually, try_get};
 
-use crate::operators::{Laptop, manager_addresses};
+use crate::operators::manager_addresses;
 
 /// The documented limit is 30 s. Twice that tolerates a loaded machine.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,9 +1,11 @@
 //! The drill of docs/cluster-backups.md: all machines are destroyed, and backups alone restore a stack on new addresses.
 
 use std::fs;
+use std::path::Path;
 use std::process::Stdio;
 
 use swarm_test_support::{BoundedChild, run_bounded};
+use swarm_tests::bench::rebuild;
 use swarm_tests::e2e::{Cluster, Options, busybox_image, demo_image, eventually, try_get};
 
 /// A stack with the same structure as deploy/examples/shop.
@@ -37,7 +39,7 @@ services:
     deploy: {update_config: {monitor: 300ms}, placement: {constraints: [node.role==manager]}}
   cache:
     image: busybox:1
-    volumes: ['cache:/cache']
+    volumes: ['cache:/cache', './site:/site:ro']
     stop_signal: KILL
     deploy: {update_config: {monitor: 300ms}}
 volumes: {database: , uploads: , cache: }
@@ -45,16 +47,21 @@ secrets:
   password: {environment: PASSWORD}
 ";
 
-fn deploy(cluster: &Cluster) {
+fn up(cluster: &Cluster, project: &Path) {
+    let mut up = cluster.ctl_command(1, "up -d --project-files upload");
+    let output = run_bounded(up.current_dir(project).env("PASSWORD", "s3cret")).unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
+
+fn deploy(cluster: &Cluster, project: &Path) {
     cluster.load(&busybox_image("busybox:1"));
     cluster.load(&demo_image("demo:1", "1"));
-    let project = cluster.directory().join("shop");
-    fs::create_dir(&project).unwrap();
+
     fs::write(project.join("compose.yaml"), COMPOSE).unwrap();
     fs::write(project.join("Dockerfile"), "FROM busybox:1\nRUN echo built > /built\n").unwrap();
-    let mut up = cluster.ctl_command(1, "up -d");
-    let output = run_bounded(up.current_dir(&project).env("PASSWORD", "s3cret")).unwrap();
-    assert!(output.status.success(), "{output:?}");
+    fs::create_dir(project.join("site")).unwrap();
+    fs::write(project.join("site/page"), vec![b'x'; 3 << 20]).unwrap();
+    up(cluster, project);
     for service in ["shop_db", "shop_files", "shop_cache"] {
         cluster.wait_running(service, 1);
     }
@@ -67,7 +74,8 @@ fn a_stack_is_restored_on_new_machines_from_backups_alone() {
     let path = |name: &str| nas.path().join(name).display().to_string();
     let (volumes, state, key) = (path(""), path("state.backup"), path("backup.key"));
     let old = Cluster::start(2);
-    deploy(&old);
+    let project = tempfile::tempdir().unwrap();
+    deploy(&old, project.path());
     old.ctl_ok("exec shop_db sh -c 'echo 3 orders > /data/orders'");
     old.ctl_ok("exec shop_files sh -c 'echo photo > /uploads/file'");
     for volume in ["shop_database", "shop_uploads"] {
@@ -96,10 +104,10 @@ fn a_stack_is_restored_on_new_machines_from_backups_alone() {
     assert_eq!(cluster.running("shop_db"), []);
 
     // A volume without a backup does not block other restores, and its service never starts by itself without data.
-    cluster.ctl_fails("volume restore --all", 1, "volumes that were not restored: shop_cache\n");
+    cluster.ctl_fails("volume restore --all", 1, "volumes that were not restored: shop.site, shop_cache\n");
     cluster.wait_running("shop_db", 1);
     assert_eq!(cluster.running("shop_cache"), []);
-    cluster.ctl_ok("volume restore --all --empty shop_cache");
+    cluster.ctl_ok("volume restore --all --empty shop_cache --empty shop.site");
 
     cluster.wait_text(1, "status", 0, "");
     let read = |service, file| cluster.ctl_ok(&["exec", service, "cat", file]);
@@ -112,4 +120,12 @@ fn a_stack_is_restored_on_new_machines_from_backups_alone() {
         eventually("every new node serves the shop", || try_get(cluster.endpoint(number, 8080)));
     }
     assert_eq!(cluster.ctl_ok("volume backups -q"), "shop_database\nshop_uploads\n");
+    up(&cluster, project.path());
+    cluster.wait_text(1, "exec shop_cache ls /site", 0, "page");
+}
+
+#[test]
+fn the_shop_is_rebuilt_from_a_bucket_with_one_command() {
+    let report = rebuild::run(&rebuild::Options { base: None, size: 1, orders: 20 }).unwrap();
+    assert_eq!(report.metrics["lost_before_backup"], 0);
 }

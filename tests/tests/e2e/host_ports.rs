@@ -6,10 +6,11 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use swarm_test_support::BoundedReader;
-use swarm_tests::e2e::{Cluster, KillOnDrop, Options, demo_image, eventually, get, get_from, try_get};
+use swarm_tests::e2e::{
+    Cluster, KillOnDrop, Laptop, Options, demo_image, eventually, get, get_from, try_get,
+};
 
 use crate::docker_commands::Project;
-use crate::operators::Laptop;
 
 const LOOPBACK: Ipv4Addr = Ipv4Addr::LOCALHOST;
 const READ_TIMEOUT: Duration = Duration::from_secs(60);

@@ -35,6 +35,7 @@ mod managers;
 mod mesh;
 mod metrics;
 mod modes;
+mod network_shapes;
 mod networks;
 mod node_health;
 mod oidc;

@@ -7,9 +7,7 @@ use std::process::Command;
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use serde_json::{Value, json};
-use swarm_tests::e2e::{Cluster, Output};
-
-use crate::operators::Laptop;
+use swarm_tests::e2e::{Cluster, Laptop, Output};
 
 const COMPOSE: &str = "
 name: shop

@@ -2,59 +2,15 @@
 
 mod tokens;
 
-use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use serde_json::Value;
 use swarm_test_support::BoundedChild;
-use swarm_tests::e2e::{Arguments, Cluster, Output, binary, demo_image, eventually};
+use swarm_tests::e2e::{Cluster, Laptop, demo_image, eventually};
 
-/// A client machine outside the cluster's network, with a private directory for contexts.
-pub struct Laptop(PathBuf);
-
-impl Laptop {
-    pub fn new(cluster: &Cluster, name: &str) -> Self {
-        Self(cluster.directory().join(name))
-    }
-
-    /// A laptop whose context connects to node 1 as a new operator.
-    pub fn connect(cluster: &Cluster, name: &str, role: &str) -> Self {
-        let (laptop, token) = (Self::new(cluster, name), token(cluster, name, role, &[]));
-        laptop.ok(&format!("context create prod --manager {} --token {token}", cluster.address(1)));
-        laptop
-    }
-
-    pub fn command(&self, arguments: impl Arguments) -> Command {
-        let mut command = Command::new(binary("swarmctl"));
-        command.args(arguments.words());
-        command.env("XDG_CONFIG_HOME", &self.0).env("SWARMCTL_PROJECT_FILES", "upload");
-        command
-            .env("PATH", format!("{}/bin:{}", self.0.display(), std::env::var("PATH").expect("PATH is set")));
-        for variable in ["SWARMCTL_CONTEXT", "SWARM_HOST", "SWARMCTL_TOKEN"] {
-            command.env_remove(variable);
-        }
-        command
-    }
-
-    pub fn ctl(&self, arguments: impl Arguments) -> Output {
-        Output::of(&mut self.command(arguments))
-    }
-
-    pub fn ok(&self, arguments: impl Arguments) -> String {
-        let output = self.ctl(arguments);
-        assert_eq!(output.code, 0, "swarmctl {arguments:?}: {output:?}");
-        output.stdout
-    }
-
-    #[track_caller]
-    pub fn fails(&self, arguments: impl Arguments, code: i32, message: &str) {
-        self.ctl(arguments).assert_exit(code, message);
-    }
-
-    fn events(&self, arguments: &[&str]) -> Vec<Value> {
-        let text = self.ok(&[&["events", "--format", "json"], arguments].concat());
-        text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
-    }
+fn events(laptop: &Laptop, arguments: &[&str]) -> Vec<Value> {
+    let text = laptop.ok(&[&["events", "--format", "json"], arguments].concat());
+    text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
 }
 
 pub fn token(cluster: &Cluster, name: &str, role: &str, flags: &[&str]) -> String {
@@ -107,7 +63,7 @@ fn remote_operators_are_limited_to_their_role() {
     assert!(ran.code == 0 || ran.code == 1, "it ran: {ran:?}");
 
     // Events record the operator who made each change.
-    let changes = reader.events(&["--type", "service,node"]);
+    let changes = events(&reader, &["--type", "service,node"]);
     let by = |verb: &str, name: &str| {
         let found = changes.iter().find(|event| event["Verb"] == verb && event["Name"] == name);
         let found = found.unwrap_or_else(|| panic!("{verb} {name}: {changes:?}"));
@@ -116,10 +72,10 @@ fn remote_operators_are_limited_to_their_role() {
     assert_eq!(by("create", "web"), ("dora", "image demo:1, replicas 2"));
     assert_eq!(by("update", "web"), ("dora", "replicas 2 -> 3"));
     assert_eq!(by("update", "node-1"), ("alice", "label.zone none -> a"));
-    let tasks = reader.events(&["--type", "task", "--filter", "service=web"]);
+    let tasks = events(&reader, &["--type", "task", "--filter", "service=web"]);
     assert_eq!(tasks.iter().filter(|event| event["Verb"] == "create").count(), 3, "{tasks:?}");
     assert!(tasks.iter().all(|event| event["Node"] == "node-1" && event["Actor"] == "system"), "{tasks:?}");
-    let images = reader.events(&["--type", "image"]);
+    let images = events(&reader, &["--type", "image"]);
     assert_eq!(images[0]["Actor"], format!("root@{}", "node-1"), "{images:?}");
 
     // Removing an operator takes effect immediately, and closes the operator's open connections.
@@ -167,7 +123,7 @@ fn a_client_fails_over_when_its_manager_is_lost() {
     let mut cluster = Cluster::with_managers(4, 3).with_demo();
     let laptop = Laptop::connect(&cluster, "alice", "admin");
     laptop.ok("service create --name web --replicas 2 demo:1");
-    let before = laptop.events(&[]);
+    let before = events(&laptop, &[]);
     let last = before.last().expect("events")["Index"].as_u64().expect("a number");
     let mut following = laptop.command(&["events", "-f", "--format", "json", "--since", &last.to_string()]);
     let log = cluster.directory().join("followed");
@@ -188,7 +144,7 @@ fn a_client_fails_over_when_its_manager_is_lost() {
     assert_eq!(waited.status.code(), Some(0), "{waited:?}");
 
     // The event stream resumes on another manager after the last received event, with no gap or duplicate.
-    let all = laptop.events(&["--since", &last.to_string()]);
+    let all = events(&laptop, &["--since", &last.to_string()]);
     let position = |event: &Value| (event["Index"].as_u64(), event["Position"].as_u64());
     eventually("everything was followed", || {
         let text = std::fs::read_to_string(&log).unwrap_or_default();

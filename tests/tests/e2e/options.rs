@@ -2,9 +2,7 @@
 
 use std::os::unix::fs::MetadataExt;
 
-use swarm_tests::e2e::{Cluster, Options};
-
-use crate::operators::Laptop;
+use swarm_tests::e2e::{Cluster, Laptop, Options};
 
 /// For each option, a command that shows it inside the container, and the expected output.
 const OPTION_CHECKS: [(&str, &str); 12] = [

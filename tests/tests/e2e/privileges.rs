@@ -9,9 +9,7 @@ use nix::sched::{CloneFlags, setns};
 use nix::sys::socket::{
     AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrIn, sendto, socket,
 };
-use swarm_tests::e2e::{Cluster, append, busybox_image};
-
-use crate::operators::Laptop;
+use swarm_tests::e2e::{Cluster, Laptop, append, busybox_image};
 
 /// The capability bounding sets of the two profiles, as `/proc/PID/status` shows them.
 const DOCKER_CAPABILITIES: &str = "00000000a80425fb";

@@ -6,9 +6,8 @@ use std::path::Path;
 use std::process::Command;
 
 use swarm_test_support::run_bounded;
-use swarm_tests::e2e::{Cluster, Options, Registry, USER, demo_image, eventually, get, try_get};
+use swarm_tests::e2e::{Cluster, Laptop, Options, Registry, USER, demo_image, eventually, get, try_get};
 
-use crate::operators::Laptop;
 use crate::secrets::{files_containing, with_input};
 
 #[test]

@@ -1,13 +1,9 @@
 //! `cluster create`, `node add`, `cluster upgrade`, `cluster maintain` and contexts over SSH.
 
-mod servers;
-
 use std::fs;
 use std::process::Stdio;
 
-use swarm_tests::e2e::{binary, demo_image, eventually, get, poll_until, try_get};
-
-use servers::Servers;
+use swarm_tests::e2e::{Servers, binary, demo_image, eventually, get, poll_until, try_get};
 
 const ACCEPT_HOST_KEYS: &str = "--accept-new-host-keys";
 

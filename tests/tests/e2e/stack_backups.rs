@@ -28,6 +28,25 @@ fn shell(cluster: &Cluster, script: &str) -> String {
     String::from_utf8(output.stdout).unwrap().trim().to_owned()
 }
 
+fn check_verify(cluster: &Cluster) {
+    let verify = |key| format!("stack verify shop --identity '{}'", cluster.path(key));
+    let objects =
+        || ["stack", "service", "volume", "network"].map(|kind| cluster.ctl_ok(&[kind, "ls", "-q"]));
+    let before = (objects(), cluster.running("shop_db"));
+    cluster.ctl_fails(&verify("other.key"), 1, "the verification of stack shop failed");
+    cluster.wait_text(1, "status", 0, "swarmctl stack verify shop");
+    cluster.ctl_ok(&verify("backup.key"));
+    assert!(!cluster.ctl_ok("status").contains("stack verify"));
+    assert_eq!((objects(), cluster.running("shop_db")), before);
+    cluster.wait_text(1, "status --backups", 0, "shop_cache");
+    assert!(cluster.ctl_ok("status --backups").contains("passed"));
+    let key = |file| format!("--encrypt-to {}", shell(cluster, &format!("age-keygen -y {file}")));
+    for file in ["other.key", "backup.key"] {
+        cluster.ctl_ok(&format!("volume backup shop_data --every 1h {}", key(file)));
+    }
+    assert!(!cluster.ctl_ok("status --backups").contains("passed"));
+}
+
 fn check_stack_restore(cluster: &Cluster, nas: &str, key: &str) {
     let file = cluster.write("compose.yaml", COMPOSE.replace("NAS", nas).replace("KEY", key));
     let up = |stack| cluster.ctl_ok(&["up", "-d", "-f", &file, "-p", stack]);
@@ -41,6 +60,7 @@ fn check_stack_restore(cluster: &Cluster, nas: &str, key: &str) {
     cluster.wait_text(1, "status", 0, "No backup schedule: volume shop_cache and 1 more.");
     cluster.ctl_ok("exec shop_db sh -c 'echo orders > /data/f; echo log > /wal/f'");
     cluster.ctl_ok("volume backup shop_data");
+    check_verify(cluster);
 
     let task = cluster.running("staging_db");
     let restore = |arguments: &str, key: &str| {

@@ -4,9 +4,8 @@ use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpListener};
 
 use rustix::process::Signal;
-use swarm_tests::e2e::{Browser, Cluster, UiServer, demo_image, ensure, eventually, signal};
+use swarm_tests::e2e::{Browser, Cluster, Laptop, UiServer, demo_image, ensure, eventually, signal};
 
-use crate::operators::Laptop;
 use crate::ui_terminal::{check_reader_has_no_shell, check_shell};
 
 #[test]

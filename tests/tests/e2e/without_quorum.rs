@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::process::Command;
 
 use swarm_test_support::run_bounded;
-use swarm_tests::e2e::{Cluster, TaskRow, eventually, kill, try_get};
+use swarm_tests::e2e::{Cluster, RouteClient, TaskRow, eventually, kill, try_get};
 
+const SAVED_ROUTES: &str = "agent/state/routes.pb";
 const REQUESTS: usize = 100;
 
 /// The service `web`, with one task on each node, a published port and a network.
@@ -149,4 +150,51 @@ fn an_agent_that_starts_without_a_manager_restarts_an_exited_container() {
     web.cluster.start_daemon(1);
     web.wait_for_restart_report(2);
     web.cluster.finish();
+}
+
+#[test]
+fn a_rebooted_worker_serves_its_routes_and_stores_keys_only_on_request() {
+    let mut cluster = Cluster::start(3).with_demo();
+    let config = cluster.write("swarmd.toml", "store-route-keys = true");
+    cluster.add_daemon_flag(format!("--config={config}"));
+    cluster.restart_daemon(3);
+    cluster.ctl_ok("cluster update --health-port 7100");
+    let hash = format!("$2y$05${}", "e".repeat(53));
+    cluster.ctl_ok(&["secret", "create", "users", &cluster.write("users", format!("ada:{hash}\n"))]);
+    cluster.ctl_ok(
+        "service create --name web --constraint node.role==manager --route open.test:80,tls=off \
+ --route closed.test:80,tls=off,basic-auth=users --route tls.test:80 demo:1",
+    );
+    let mut https = [2, 3].map(|node| RouteClient::https(&cluster, node, "tls.test"));
+    for (node, expected) in [(3, [true; 3]), (2, [true, false, false])] {
+        eventually("the routes are saved", || {
+            let saved =
+                std::fs::read(cluster.data(node).join(SAVED_ROUTES)).map_err(|error| error.to_string())?;
+            let found =
+                ["open.test", &hash, "PRIVATE KEY"].map(|it| String::from_utf8_lossy(&saved).contains(it));
+            swarm_tests::e2e::ensure(found == expected, found)
+        });
+    }
+    // The table with the running task is saved a second after it arrives.
+    std::thread::sleep(std::time::Duration::from_secs(4));
+    cluster.kill(1);
+    for node in [2, 3] {
+        cluster.crash_host(node);
+        // The hosts share one kernel, so the test changes the boot ID at the start of the file.
+        let path = cluster.data(node).join(SAVED_ROUTES);
+        let mut saved = std::fs::read(&path).unwrap();
+        saved[2] = b'x';
+        std::fs::write(path, saved).unwrap();
+        cluster.restart(node);
+    }
+    for (node, status) in [(2, 503), (3, 401)] {
+        RouteClient::http(cluster.address(node), "open.test").wait("/");
+        assert_eq!(RouteClient::http(cluster.address(node), "closed.test").get("/").unwrap().status, status);
+    }
+    assert_eq!(
+        [2, 3].map(|node| swarm_tests::e2e::status(cluster.endpoint(node, 7100), "/80")),
+        [Ok(503), Ok(200)]
+    );
+    https[1].wait("/");
+    assert!(https[0].get("/").is_err());
 }

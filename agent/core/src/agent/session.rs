@@ -1,14 +1,15 @@
 //! The session with a manager: registration, the welcome message, table updates and heartbeats.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::Ipv6Net;
 use swarm_model::{
-    AgentMessage, Assignment, AssignmentsDelta, EngineDescription, ManagerMessage, MeshDelta, Registration,
-    RoutesDelta, STATE_FORMAT, Timestamp, Welcome,
+    AgentMessage, Assignment, AssignmentsDelta, Cluster, EngineDescription, ManagerMessage, MeshDelta,
+    Registration, RoutesDelta, STATE_FORMAT, Timestamp, Welcome,
 };
 
-use super::unreachable_hosts::FIRST_PROBE_DELAY;
+use super::unreachable_hosts::{FIRST_PROBE_DELAY, tunnel_address};
 use super::{AgentCore, DataPathState, IMAGE_GC_INTERVAL};
 use crate::dialer::LinkState;
 use crate::interface::{CloseReason, Effect, NodeAddressing, RecordChange, SessionId};
@@ -56,6 +57,9 @@ impl AgentCore {
             shutdown_notice: self.shutdown.as_ref().map(|shutdown| shutdown.notice),
         };
         effects.push(Effect::Register { session, registration });
+        if self.manager_timeout.is_link_slow(now) {
+            effects.push(Effect::Send { session, message: AgentMessage::SlowLink });
+        }
         self.manager_timeout.record_registration(now);
         self.timers.set(Timer::WelcomeTimeout, now + WELCOME_TIMEOUT);
     }
@@ -84,6 +88,39 @@ impl AgentCore {
             effects.push(Effect::Disconnect { session });
             self.on_session_closed(now, session, CloseReason::Failed(error));
         }
+    }
+
+    pub(super) fn on_slow_link(&mut self, now: Timestamp, effects: &mut Vec<Effect>) {
+        self.manager_timeout.record_slow_link(now);
+        effects.extend(
+            self.dialer
+                .registered_session()
+                .map(|session| Effect::Send { session, message: AgentMessage::SlowLink }),
+        );
+    }
+
+    /// Serves the routes from before a reboot, unless a manager has sent tables. Any table of a manager replaces these.
+    pub(super) fn use_saved_tables(&mut self, now: Timestamp, mesh: MeshDelta, mut routes: RoutesDelta) {
+        let Some(addressing) = self.node.addressing else { return };
+        if self.mesh.table.version().or(self.routes.table.version()).is_some()
+            || self.dialer.active_session().is_some()
+        {
+            return;
+        }
+        tracing::warn!("no manager responds; serving the routes that were saved before the reboot");
+        // The reboot has ended this node's own tasks.
+        let own = Cluster::address_block_index(tunnel_address(addressing, addressing.index));
+        for service in routes.services.values_mut().flatten().map(Arc::make_mut) {
+            for backends in
+                service.routes.iter_mut().map(|(_, it)| it).chain(service.auth_backends.values_mut())
+            {
+                backends.retain(|it| Cluster::address_block_index(*it.address.ip()) != own);
+            }
+        }
+        self.mesh.receive(0, mesh);
+        self.routes.receive(0, routes);
+        self.backends.is_stale = true;
+        self.timers.set_if_unset(Timer::ProbeHosts, now + FIRST_PROBE_DELAY);
     }
 
     pub(super) fn send_heartbeat(&mut self, now: Timestamp, effects: &mut Vec<Effect>) {

@@ -18,6 +18,10 @@ use crate::readiness::{Check, ProbeKind, ProbeResult};
 pub enum Event {
     /// Ends a batch of events and runs the deferred work. Sent once the event queue is empty or a timer is due.
     Wakeup,
+    /// Packets queue on the link to the managers.
+    SlowLink,
+    /// The tables from before a reboot, with version zero.
+    SavedTablesLoaded(Box<(swarm_model::MeshDelta, swarm_model::RoutesDelta)>),
 
     /// The connection requested by [`Effect::Connect`] is open, so the agent can register.
     SessionOpened {

@@ -218,6 +218,7 @@ pub fn inet_table(parameters: &DataPathParams) -> Table {
         ]
         .into_iter()
         .chain(no_router_chains)
+        .chain(parameters.ipv6.map(|_| after_path_filters()))
         .chain((!parameters.egress_hook).then(tunnel_marks_chain))
         .collect(),
     }
@@ -272,7 +273,12 @@ fn raw_prerouting(parameters: &DataPathParams) -> Chain {
     }
     // IPv6 has no `rp_filter` to drop spoofed source addresses.
     match parameters.ipv6 {
-        Some(_) => rules.push(rule().ipv6().iif_group(Equal, TASK_GROUP).no_reverse_path().drop()),
+        Some(_) => rules.extend([
+            rule().ipv6().iif_group(Equal, TASK_GROUP).no_reverse_path().drop(),
+            // A reverse-path filter, e.g. firewalld's, would drop a visitor's packet from the tunnel. With this mark, the
+            // route back to the visitor leads into the tunnel.
+            rule().ipv6().iif(Equal, TUNNEL_INTERFACE).set_mark(RETURN_MARK_FLAG),
+        ]),
         None => rules.extend([
             rule().ipv6().iif_group(Equal, TASK_GROUP).drop(),
             rule().ipv6().iif(Equal, TUNNEL_INTERFACE).drop(),
@@ -288,6 +294,16 @@ fn raw_prerouting(parameters: &DataPathParams) -> Chain {
     Chain::base("raw_prerouting", "filter", HookPoint::Prerouting, -300, rules)
 }
 
+/// A reverse-path filter must see the return mark on IPv6 packets from the tunnel, and not on replies. Routing needs the
+/// opposite.
+fn after_path_filters() -> Chain {
+    let rules = [
+        rule().ipv6().iif(Equal, TUNNEL_INTERFACE).unmark(),
+        rule().ipv6().iif_group(Equal, TASK_GROUP).ct_reply().has_ct_mark(RETURN_MARK_FLAG).restore_mark(),
+    ];
+    Chain::base("after_path_filters", "filter", HookPoint::Prerouting, 300, rules)
+}
+
 fn mangle_prerouting() -> Chain {
     let rules = [
         // Record in the connection mark which node the connection came through.
@@ -296,7 +312,7 @@ fn mangle_prerouting() -> Chain {
             .ct_state(&[ConntrackState::New])
             .set_ct_mark_by_mac(PEER_MARK_MAP),
         // Route replies back through the node in the connection mark.
-        rule().iif_group(Equal, TASK_GROUP).ct_reply().has_ct_mark(RETURN_MARK_FLAG).restore_mark(),
+        rule().ipv4().iif_group(Equal, TASK_GROUP).ct_reply().has_ct_mark(RETURN_MARK_FLAG).restore_mark(),
         // A task with only internal networks may reply but not connect. All its outbound packets pass this hook.
         rule()
             .iif_group(Equal, TASK_GROUP)

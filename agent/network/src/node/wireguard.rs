@@ -83,6 +83,12 @@ impl NodeNetwork {
         Ok(Some(keys))
     }
 
+    pub fn set_nat(&self, config: tunnels::NatConfig) {
+        if let Some(tunnels) = &mut self.wireguard.lock().tunnels {
+            tunnels.set_nat(config);
+        }
+    }
+
     /// Returns the nodes that still get unencrypted traffic, or `None` unless cluster-wide encryption is starting.
     pub fn unencrypted_peers(&self) -> Option<BTreeSet<u16>> {
         self.state.lock().unencrypted_peers()

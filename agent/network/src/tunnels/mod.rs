@@ -11,13 +11,14 @@
 
 mod backend;
 mod key_choice;
+mod peers;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read};
-use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -29,7 +30,7 @@ use thiserror::Error;
 use crate::address_plan::AddressPlan;
 use crate::netlink::address::Address;
 use crate::netlink::link::{self, LOOPBACK_INDEX};
-use crate::netlink::route::{self, MAIN_TABLE, Route, RouteTarget, SWARM_PROTOCOL};
+use crate::netlink::route::{self, SWARM_PROTOCOL};
 pub use crate::netlink::wireguard::{
     Key, Peer, PeerStatus, WireguardChange, WireguardIdentity, WireguardStatus,
 };
@@ -37,7 +38,8 @@ use crate::netlink::{Batch, NetlinkError, Socket, Subsystem};
 use crate::netns;
 use backend::WireguardBackend;
 pub use backend::{WIREGUARD_INTERFACES, WireguardResponse};
-use key_choice::{KeyCombination, choose_keys};
+use key_choice::KeyCombination;
+pub use peers::NatConfig;
 
 /// The bytes that WireGuard over IPv4 adds: IP header, UDP header, and WireGuard's header and tag (20 + 8 + 32).
 pub const WIREGUARD_OVERHEAD: u16 = 60;
@@ -52,10 +54,7 @@ const SESSION_LIFETIME: Duration = Duration::from_secs(180);
 /// The maintenance interval while a key rotation or handshake is pending.
 const BUSY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// The keepalive interval that triggers handshake attempts until a session exists.
-const HANDSHAKE_RETRY_SECONDS: u16 = 5;
-
-/// The namespace's sysctls: no forwarding between nodes, no reverse path filter (source addresses have no routes), and
+/// The namespace's sysctls: no forwarding except on relays, no reverse path filter (source addresses have no routes), and
 /// no IPv6, which would send unsolicited packets.
 const NAMESPACE_SYSCTLS: [(&str, &str); 4] = [
     ("/proc/sys/net/ipv4/ip_forward", "0"),
@@ -136,6 +135,12 @@ pub struct WireguardTunnels {
     /// The peers that have a session with the active keys, or `None` until the first [`PeerConfig`] is applied.
     session_peers: Option<BTreeSet<u16>>,
     next_check: Instant,
+    nat: NatConfig,
+    /// Whether this node forwards packets between its peers. `None` until the sysctl was set.
+    is_relay: Option<bool>,
+    own_address: Option<Ipv4Addr>,
+    /// The peers whose address has changed since the last update, so that a learned endpoint is outdated.
+    moved_peers: BTreeSet<u16>,
 }
 
 /// Creates the tunnels' namespace. `route` is a socket in the namespace that connects the nodes. Also returns whether
@@ -206,6 +211,10 @@ impl WireguardTunnels {
             confirmed_keys: BTreeSet::new(),
             session_peers: None,
             next_check: Instant::now(),
+            nat: NatConfig::default(),
+            is_relay: None,
+            own_address: None,
+            moved_peers: BTreeSet::new(),
         })
     }
 
@@ -252,6 +261,10 @@ impl WireguardTunnels {
         let others = others.filter_map(|(index, address)| {
             Some((*index, PeerNode { address: *address, keys: config.keys.get(index)?.clone() }))
         });
+        let moved =
+            self.nodes.iter().flatten().filter(|(index, it)| config.nodes.get(index) != Some(&it.address));
+        self.moved_peers.extend(moved.map(|(index, _)| *index));
+        self.own_address = config.nodes.get(&self.params.node_index).copied();
         self.nodes = Some(others.collect());
         (self.renew_before, self.eager_handshakes) = (config.renew_before, config.eager_handshakes);
         self.next_check = Instant::now();
@@ -342,77 +355,6 @@ impl WireguardTunnels {
         self.local_keys.remove(0);
         self.replace_key(slot)
     }
-
-    /// Updates the WireGuard peers and routes from the known nodes. Returns whether a handshake is pending.
-    fn sync_peers(&mut self) -> Result<bool, TunnelError> {
-        let Some(nodes) = &self.nodes else { return Ok(false) };
-        let slots: Vec<u16> = self.local_keys.iter().map(|key| key.public.index).collect();
-        let mut found = BTreeMap::new();
-        for &slot in &slots {
-            let known = self.backend.read_state(slot.into())?.peers;
-            let established = known.iter().filter(|known| known.last_handshake.is_some());
-            self.confirmed_keys.extend(established.map(|known| (slot, known.peer.key)));
-            found.insert(slot, known);
-        }
-        let (mut wanted, mut routes, mut is_pending) =
-            (BTreeMap::<u16, Vec<Peer>>::new(), BTreeSet::new(), false);
-        let mut established = BTreeSet::new();
-        for (&index, node) in nodes {
-            let Some(choice) = choose_keys(&slots, &node.keys, &self.confirmed_keys) else { continue };
-            let has_session = self.confirmed_keys.contains(&choice.active);
-            if has_session {
-                established.insert(index);
-            }
-            let pending = choice.pending.or((self.eager_handshakes && !has_session).then_some(choice.active));
-            is_pending |= pending.is_some();
-            routes.insert(self.route_to(index, choice.active.0));
-            for &slot in &slots {
-                let peer = |key: &TunnelKey| {
-                    let pair = (slot, key.key);
-                    let end = (choice.active == pair).then(|| self.params.node_address(index, 0));
-                    let source = self.params.node_address(index, 1 + key.index);
-                    Peer {
-                        key: key.key,
-                        endpoint: SocketAddrV4::new(node.address, self.params.port + key.index),
-                        keepalive: if pending == Some(pair) { HANDSHAKE_RETRY_SECONDS } else { 0 },
-                        allowed: end.into_iter().chain([source]).collect(),
-                    }
-                };
-                wanted.entry(slot).or_default().extend(node.keys.iter().map(peer));
-            }
-        }
-        for (slot, known) in found {
-            let change = peer_delta(&known, wanted.remove(&slot).unwrap_or_default());
-            if !(change.set.is_empty() && change.remove.is_empty()) {
-                self.backend.apply_change(slot.into(), &change)?;
-            }
-        }
-        self.set_routes(routes)?;
-        self.session_peers = Some(established);
-        Ok(is_pending)
-    }
-
-    fn route_to(&self, index: u16, slot: u16) -> Route {
-        Route {
-            destination: Ipv4Net::from(self.params.node_address(index, 0)).into(),
-            table: MAIN_TABLE,
-            target: RouteTarget::Interface(self.interface_indexes[usize::from(slot)]),
-            source: Some(self.params.node_address(self.params.node_index, 1 + slot).into()),
-            protocol: SWARM_PROTOCOL,
-        }
-    }
-
-    fn set_routes(&mut self, wanted: BTreeSet<Route>) -> Result<(), TunnelError> {
-        let known = route::list_routes(&mut self.route_socket)?
-            .into_iter()
-            .filter(|route| route.protocol == SWARM_PROTOCOL);
-        let known: BTreeSet<Route> = known.filter_map(route::ListedRoute::into_route).collect();
-        let mut batch = Batch::new();
-        wanted.difference(&known).for_each(|route| route.replace(&mut batch));
-        let exists = |route: &&Route| wanted.iter().any(|it| it.destination == route.destination);
-        known.iter().filter(|route| !exists(route)).for_each(|route| route.delete(&mut batch));
-        Ok(self.route_socket.execute(batch)?)
-    }
 }
 
 impl TunnelParams {
@@ -420,18 +362,4 @@ impl TunnelParams {
     fn node_address(&self, index: u16, offset: u16) -> Ipv4Addr {
         (self.plan.tunnel_address(index).to_bits() + u32::from(offset)).into()
     }
-}
-
-/// Computes the peers to set and remove. Extra allowed IPs are kept, as packets use them until routes change.
-fn peer_delta(known: &[PeerStatus], wanted: Vec<Peer>) -> WireguardChange {
-    let known: BTreeMap<Key, &Peer> = known.iter().map(|known| (known.peer.key, &known.peer)).collect();
-    let wanted_keys: BTreeSet<Key> = wanted.iter().map(|peer| peer.key).collect();
-    let exists = |peer: &Peer| {
-        known.get(&peer.key).is_some_and(|known| {
-            (known.endpoint, known.keepalive) == (peer.endpoint, peer.keepalive)
-                && known.allowed.is_superset(&peer.allowed)
-        })
-    };
-    let remove = known.keys().filter(|key| !wanted_keys.contains(*key)).copied().collect();
-    WireguardChange { identity: None, set: wanted.into_iter().filter(|peer| !exists(peer)).collect(), remove }
 }

@@ -9,6 +9,8 @@ pub(super) mod host_listeners;
 pub(super) mod network_report;
 pub(super) mod networks;
 pub(super) mod proxy;
+pub(super) mod saved_routes;
+pub(super) mod uplink;
 
 use std::collections::BTreeMap;
 use std::error::Error as _;
@@ -55,6 +57,8 @@ pub struct NetworkOptions {
     pub ports_open_to_tasks: Vec<HostPortNumber>,
     /// Whether containers may access the cloud metadata service.
     pub allow_metadata: bool,
+    /// Whether the saved routes include private keys and password hashes.
+    pub stores_route_keys: bool,
     /// Whether to use persistent nftables tables (Linux 6.9), which outlive the socket that owns them.
     pub persistent_tables: bool,
 }
@@ -67,6 +71,7 @@ impl Default for NetworkOptions {
             spare_namespaces: NodeNetworkConfig::DEFAULT_SPARE_NAMESPACES,
             ports_open_to_tasks: Vec::new(),
             allow_metadata: false,
+            stores_route_keys: false,
             persistent_tables: true,
         }
     }
@@ -86,6 +91,7 @@ pub(super) struct DataPath {
     encryption: encryption::Encryption,
     /// The route table that the proxy should serve. `None` until a leader has sent a table.
     desired_routes: watch::Sender<Option<Arc<RouteTable>>>,
+    desired_mesh: watch::Sender<Option<Arc<Mesh>>>,
     transfers: Option<VolumeTransfers>,
     node: Arc<LocalNode>,
 }
@@ -111,6 +117,7 @@ impl DataPath {
             firewall_helper_watch: Default::default(),
             encryption: Default::default(),
             desired_routes: Default::default(),
+            desired_mesh: Default::default(),
             transfers: node.config.peer_tls.clone().map(transfers),
             node,
         }
@@ -430,6 +437,7 @@ pub(super) fn set_ports(data_path: Arc<DataPath>, assignment: Arc<Assignment>) {
 }
 
 pub(super) fn program_mesh(data_path: Arc<DataPath>, mesh: Arc<Mesh>) {
+    data_path.desired_mesh.send_replace(Some(Arc::clone(&mesh)));
     let work = move |data_path: &DataPath| {
         let network = data_path.network_if_open().ok_or("the node's network is not initialized")?;
         let EncryptionSettings { needs_tunnels, cluster_mode, key_cutoff_secs } = mesh.encryption;

@@ -31,7 +31,7 @@ impl PeerDistribution {
         let image: [u8; 32] = read(&mut call, 32).await?.try_into().expect("so many were read");
         let ticket = read(&mut call, TICKET_BYTES).await?;
         let Some(image) = self.find_image(Digest::from(image)) else { return Ok(()) };
-        if !self.accepts_ticket(&image, &ticket).await {
+        if super::has_slow_link() || !self.accepts_ticket(&image, &ticket).await {
             return Ok(());
         }
         write(&mut call, &[REPLY_YES]).await?;

@@ -8,8 +8,8 @@ use super::scope::{CheckScope, ScopeCheck, commands};
 use super::{Admission, AdmissionDecision, Command};
 use super::{
     autoscale::WakeService, backup::*, canary::*, certificates::*, cluster::*, file::*, image::*,
-    move_volume::*, network::*, node::*, operator::*, relocate::*, remove_volume::*, restore_volume::*,
-    rollback::*, service::*, stack::*, task_access::*, volume::*, volume_directory::*,
+    move_volume::*, network::*, node::*, operator::*, rebuild::*, relocate::*, remove_volume::*,
+    restore_volume::*, rollback::*, service::*, stack::*, task_access::*, volume::*, volume_directory::*,
 };
 use crate::views::ApiError;
 
@@ -125,5 +125,7 @@ any_command! {
     DeployStack => deploy_stack,
     RollbackStack => rollback_stack,
     RemoveStack => remove_stack,
+    VerifyStack => verify_stack,
+    ContinueRebuild => deny,
     CheckScope => check_scope,
 }

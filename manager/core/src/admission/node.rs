@@ -63,8 +63,12 @@ impl Command for AdmitNode {
         }
         let index = admission.free_node_index(addresses::max_node_count(pool))?;
         let subject = CommandSubject::Node(new.id);
+        let mut node = new_node(new, index, admission.now);
+        if admission.store.rebuild().is_some_and(swarm_model::Rebuild::awaits_nodes) {
+            node.spec.availability = Availability::Pause;
+        }
         Ok(AdmissionDecision::Propose(AdmittedCommand {
-            actions: vec![Action::CreateNode(Box::new(new_node(new, index, admission.now)))],
+            actions: vec![Action::CreateNode(Box::new(node))],
             claims: Claims { node_index: Some(index), ..Claims::default() },
             subject,
         }))

@@ -8,6 +8,7 @@ mod rollback;
 mod rollback_target;
 mod service_diff;
 mod trial;
+mod verify;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,6 +28,7 @@ pub use older_client::check_client_format;
 pub use preview::PreviewRequest;
 pub use rollback::RollbackStack;
 use trial::{DeploymentBuilder, FinishOptions};
+pub use verify::{VerifyStack, VerifyStep};
 
 const MAX_STACKS: usize = 10_000;
 /// Size limits per stack. The leader validates each object of a deployment in turn, and does nothing else then.

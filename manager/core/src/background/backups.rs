@@ -48,6 +48,7 @@ impl Backups {
         // A new leader first lets the nodes reconnect.
         if now.since(view.observed.elected_at) < SCHEDULE_CHECK_INTERVAL
             || !self.check.tick(SCHEDULE_CHECK_INTERVAL, now)
+            || view.store.rebuild().is_some()
         {
             return;
         }

@@ -146,6 +146,7 @@ impl Leader {
                 self.observed.node_facts.entry(node).or_default().listening_programs = programs
             }
             AgentMessage::Engine(engine) => self.on_description(node, engine, store),
+            AgentMessage::SlowLink => self.observed.fleet.record_slow_link(node),
             AgentMessage::TunnelKeys(keys) => self.registrations.on_tunnel_keys(node, keys, store),
             AgentMessage::Encryption(report) => {
                 self.observed.node_facts.entry(node).or_default().encryption = Some(report);

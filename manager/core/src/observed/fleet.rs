@@ -69,6 +69,7 @@ struct NodeLiveness {
     probe: Option<ProbeState>,
     /// Whether the agent reports failed probes. Older agents report only successful probes.
     reports_failed_probes: bool,
+    slow_link_until: Timestamp,
     liveness: Liveness,
     /// Whether the agent became unresponsive together with half of all agents. It then keeps the longer timeout, even
     /// if the others return earlier.
@@ -124,7 +125,10 @@ impl NodeLiveness {
         self.outdated || self.cannot_encrypt || self.start_error.is_some()
     }
 
-    fn timeouts(&self, loss_timeouts: NodeLossTimeouts) -> LivenessTimeouts {
+    fn timeouts(&self, mut loss_timeouts: NodeLossTimeouts) -> LivenessTimeouts {
+        if self.last_contact < self.slow_link_until {
+            loss_timeouts.host = loss_timeouts.host.max(loss_timeouts.agent);
+        }
         LivenessTimeouts { loss_timeouts, heartbeat_interval: self.heartbeat_interval }
     }
 
@@ -200,6 +204,7 @@ impl Fleet {
             last_host_contact: now,
             probe: None,
             reports_failed_probes: false,
+            slow_link_until: Timestamp::ZERO,
             liveness: Liveness::Responsive,
             in_agent_outage: false,
             heartbeat_interval,

@@ -23,7 +23,7 @@ fn new_warning(id: &str, subject: Subject, state: &str, since: Timestamp, cause:
     Problem { is_warning: true, ..Problem::new(id.to_owned(), subject, state, since, cause) }
 }
 
-fn cluster_subject(view: &LeaderView<'_>) -> Subject {
+pub(super) fn cluster_subject(view: &LeaderView<'_>) -> Subject {
     let id = view.store.cluster().map_or_else(String::new, |cluster| cluster.id.to_string());
     Subject { kind: ObjectKind::Cluster, id, name: "the cluster".to_owned() }
 }
@@ -340,6 +340,28 @@ fn missed_backup(
 }
 
 fn cluster_backup_problem(view: &LeaderView<'_>, now: Timestamp) -> Option<Problem> {
+    if let Some(rebuild) = view.store.rebuild() {
+        let (cause, remedy) = match rebuild.awaits_nodes() {
+            true => (
+                "the rebuild has not finished, so no task can start",
+                Remedy::on_any_host("swarmctl cluster rebuild --help")
+                    .with_caution("repeat the interrupted command"),
+            ),
+            false => (
+                "all backup schedules are paused, because this cluster was rebuilt and would delete the backups of the original",
+                Remedy::on_any_host("swarmctl cluster confirm-rebuild")
+                    .with_caution("only if the original no longer runs"),
+            ),
+        };
+        let problem = new_warning(
+            "rebuild",
+            cluster_subject(view),
+            "rebuild is not confirmed",
+            rebuild.started_at,
+            cause.to_owned(),
+        );
+        return Some(Problem { remedies: vec![remedy], ..problem });
+    }
     let schedule = view.store.cluster()?.backups.as_deref()?;
     let age = Some(now.since(schedule.last_success_at));
     let (since, cause) = missed_backup(schedule, age, BackupSchedule::CLUSTER_PAUSED_MESSAGE)?;
@@ -351,7 +373,7 @@ fn cluster_backup_problem(view: &LeaderView<'_>, now: Timestamp) -> Option<Probl
 }
 
 fn backup_problem(view: &LeaderView<'_>, volume: &Volume, now: Timestamp) -> Option<Problem> {
-    let schedule = volume.backups.as_ref()?;
+    let schedule = volume.backups.as_ref().filter(|_| view.store.rebuild().is_none())?;
     let age = view.backup_age(volume, now);
     let Some((since, cause)) = missed_backup(schedule, age, BackupSchedule::PAUSED_MESSAGE) else {
         return inconsistent_backup_problem(volume, schedule);

@@ -149,7 +149,9 @@ fn tunnel_problems(view: &LeaderView<'_>, faults: &[LocatedFault<'_>], now: Time
         let own = faults.iter().filter(
             |(node, fault, _)| matches!(fault.scope, FaultScope::Peer(index) if is_involved(node, index)),
         );
-        let dropped = own.map(|(_, fault, _)| fault.detail.as_str()).min().unwrap_or_default();
+        // Only the node behind NAT or a slow link knows the cause, so the most detailed report is shown.
+        let dropped =
+            own.map(|(_, fault, _)| fault.detail.as_str()).max_by_key(|it| it.len()).unwrap_or_default();
         problems.extend(tunnel_problem(view, worst, &peers, dropped, now));
     }
     problems

@@ -201,3 +201,10 @@ pub(super) fn node_activity(
         }
     }
 }
+
+pub(super) fn ipv6_notice(view: &LeaderView<'_>, node: &Node, now: Timestamp) -> Option<Problem> {
+    let has_visitors = || view.store.services().any(|it| !it.ports.is_empty() || !it.spec.routes.is_empty());
+    (node.engine.lacks_ipv6_mtu && has_visitors()).then(|| {
+let cause = format!("routes and published ports do not respond at this node's IPv6 address, because the interface with {} has an MTU below 1330. Raise the MTU and restart swarmd, or publish no AAAA record for the node", node.engine.data_address);
+Problem { is_warning: true, ..Problem::new(format!("ipv6 {}", node.id), node_subject(node), "serves only IPv4", now, cause) } })
+}

@@ -450,6 +450,13 @@ pub(crate) enum Action {
     ExpirePreview {
         stack: String,
     },
+    RecordVerification {
+        stack: String,
+        has_passed: bool,
+    },
+    SetRebuild {
+        rebuild: Option<Box<swarm_model::Rebuild>>,
+    },
 }
 
 impl Action {

@@ -329,6 +329,10 @@ impl Store {
             Action::RenewPreview { stack, expires_at } => self.renew_preview(&stack, expires_at),
             Action::ForgetStack { stack } => self.forget_stack(stack),
             Action::ExpirePreview { stack } => self.expire_preview(&stack),
+            Action::RecordVerification { stack, has_passed } => {
+                self.record_verification(stamp, &stack, has_passed)
+            }
+            Action::SetRebuild { rebuild } => self.update_cluster(stamp, |cluster| cluster.rebuild = rebuild),
             Action::CreateHold(hold) => self.create_hold(stamp, *hold),
             Action::UpdateHold { id, event, volume } => self.update_hold(stamp, &id, event, &volume),
             Action::RemoveHold { id } => self.remove_hold(&id),

@@ -84,6 +84,18 @@ impl StateCapture {
         volumes.map(|volume| format!("volume {}", volume.name)).chain(services)
     }
 
+    /// Returns the state as it will be once `schedule` is set, so that the first backup of a schedule contains it.
+    #[must_use]
+    pub fn with_cluster_backups(&self, schedule: swarm_model::BackupSchedule) -> Self {
+        let mut tables = self.0.tables.clone();
+        if let Some(cluster) = self.cluster() {
+            tables
+                .cluster
+                .put(Arc::new(Cluster { backups: Some(Box::new(schedule)), ..Cluster::clone(cluster) }));
+        }
+        Self(Arc::new(CaptureData { tables, ..*self.0 }))
+    }
+
     pub fn service_count(&self) -> usize {
         self.0.tables.services.values().filter(|record| !record.removed).count()
     }

@@ -48,7 +48,8 @@
 //!   fallback files of host paths; `noexec` and `nosymfollow` for bind mounts; the releases that deployed a
 //!   stack's services; the route ports that a finished task served; the trash; the storage of project paths; volumes
 //!   and slots that no container has used; service kinds; the limits that a node cannot apply; CPU bursts; retries
-//!   of routes; the replacement of outliers; updates that fail by their requests.
+//!   of routes; the replacement of outliers; updates that fail by their requests; images in cluster backups; rebuilds;
+//!   verifications of backups; nodes whose MTU is too small for IPv6.
 
 #[macro_use]
 mod macros;
@@ -161,6 +162,8 @@ enums! {
         #[since(15, "holds of volumes")] UpdateHold { id, event, volume },
         #[since(15, "holds of volumes")] RemoveHold { id },
         #[since(15, "restored previews")] ExpirePreview { stack },
+        #[since(15, "stack verify")] RecordVerification { stack, has_passed },
+        #[since(15, "cluster rebuild")] SetRebuild { rebuild },
         FinishTask { task, outcome },
         ForgetTask { task },
         #[since(3, "exec, attach and cp")] RecordTaskAccess { task, verb, command },
@@ -445,12 +448,14 @@ structs! {
         #[since(13, "cluster update --alert-webhook")] announced_problems,
         #[since(14, "the bind mounts of removed services")] removed_binds,
         #[since(15, "")] memory_placement_since,
+        #[since(15, "cluster rebuild")] rebuild,
         #[since(13, "cluster update --alert-webhook")] alert_failure,
         #[since(13, "--route")] issuers,
         #[since(14, "cluster backup --every")] backups,
         #[since(14, "these settings of docker swarm")] docker_settings,
         #[since(14, "the proxy settings of cluster update")] proxy
     }
+    Rebuild { started_at, backup_at, former_nodes, replacements }
     DockerSettings { subnet_pools, subnet_size, docker_as_sent }
     ProxySettings { options, constraints }
     ProxyOptions { trusted_proxies, proxy_protocol, http_port, https_port }
@@ -472,7 +477,8 @@ structs! {
         #[since(4, "swarmd --node-generic-resource")] generic_resources,
         #[since(5, "CDI devices on nodes")] devices,
         #[since(15, "")] unsupported_limits,
-        #[since(15, "")] memory_limit_bytes
+        #[since(15, "")] memory_limit_bytes,
+        #[since(15, "")] lacks_ipv6_mtu
     }
     UnsupportedLimits { memory, swap, cpu_quota, cpu_shares, cpuset, pids }
     Actor { name, role }
@@ -525,7 +531,8 @@ structs! {
         #[since(14, "--encrypt-to")] recipients,
         #[since(14, "consistent backups")] inconsistency,
         #[since(14, "x-swarm.backup")] declared_by,
-        #[since(14, "x-swarm.backup")] first_backup
+        #[since(14, "x-swarm.backup")] first_backup,
+        #[since(15, "")] has_images
     }
     BackupCommand { command, service }
     BackupFailure { at, reason }
@@ -572,7 +579,12 @@ structs! {
 
 // Stacks.
 structs! {
-    Stack { name, version, created_at, updated_at, revision, revisions, proven, status, #[since(14, "--preview")] preview }
+    Stack {
+        name, version, created_at, updated_at, revision, revisions, proven, status,
+        #[since(14, "--preview")] preview,
+        #[since(15, "stack verify")] verification
+    }
+    Verification { at, has_passed }
     Preview { of, name, expires_at, #[since(15, "")] restored }
     Suspension { cause, since }
     VolumeHold { id, operation, volumes, holder, since, renewal }

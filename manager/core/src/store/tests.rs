@@ -42,6 +42,7 @@ pub(crate) fn cluster() -> Cluster {
         announced_problems: [].into(),
         removed_binds: Vec::new(),
         memory_placement_since: None,
+        rebuild: None,
         alert_failure: None,
         issuers: swarm_model::Issuers::default(),
         proxy: swarm_model::ProxySettings::default(),
@@ -88,6 +89,7 @@ fn engine(hostname: &str) -> EngineDescription {
         devices: [].into(),
         unsupported_limits: Default::default(),
         memory_limit_bytes: None,
+        lacks_ipv6_mtu: false,
     }
 }
 

@@ -19,6 +19,7 @@ fn node(id: u128, role: NodeRole, arch: &str) -> NodeView {
         devices: Default::default(),
         unsupported_limits: Default::default(),
         memory_limit_bytes: None,
+        lacks_ipv6_mtu: false,
     };
     let node = Node {
         id: NodeId::from_u128(id),

@@ -18,8 +18,8 @@ use tonic::{Request, Status};
 use crate::operations::Operations;
 use crate::server::task_streams::TaskStreamCalls;
 
-/// The time limit for one backup. With 4 new slow backups per hour, it also limits running ones to about 200.
-const BACKUP_TIMEOUT: Duration = Duration::from_secs(48 * 3600);
+/// The longest time without a report from the node, which sends none while it reads a backup back.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(48 * 3600);
 
 impl Operations {
     pub async fn back_up_cluster(&self, schedule: &BackupSchedule) -> WorkResult {
@@ -36,10 +36,7 @@ impl Operations {
     ) -> WorkResult {
         let group =
             v1::BackupGroup { id: group.id, size: group.size, incomplete: group.is_incomplete, first: false };
-        let result = tokio::time::timeout(BACKUP_TIMEOUT, self.request_backup(volume, schedule, group)).await;
-        match result
-            .unwrap_or_else(|_| Err(format!("timed out after {} hours", BACKUP_TIMEOUT.as_secs() / 3600)))
-        {
+        match self.request_backup(volume, schedule, group).await {
             Ok(inconsistency) => WorkResult::BackedUp { inconsistency },
             Err(reason) => {
                 tracing::warn!(volume, reason, "volume backup failed; will retry");
@@ -131,7 +128,13 @@ impl Operations {
         let mut client = TaskStreamsClient::new(TaskStreamsServer::new(calls));
         let mut responses = client.copy(request).await.map_err(status_text)?.into_inner();
         let (mut reason, mut backups) = (String::new(), Vec::new());
-        while let Some(message) = responses.message().await.map_err(status_text)? {
+        let timed_out =
+            |_| format!("the node reported no progress for {} hours", IDLE_TIMEOUT.as_secs() / 3600);
+        while let Some(message) = tokio::time::timeout(IDLE_TIMEOUT, responses.message())
+            .await
+            .map_err(timed_out)?
+            .map_err(status_text)?
+        {
             match message.message {
                 Some(TaskReply::Stderr(text)) => reason.push_str(&String::from_utf8_lossy(&text)),
                 Some(TaskReply::Backup(backup)) => backups.push(backup),

@@ -100,6 +100,7 @@ fn decode_heartbeat(heartbeat: Heartbeat) -> Result<AgentMessage, ConvertError> 
         }
         Heartbeat { moves: Some(report), .. } => AgentMessage::Moves(volume_map(report.moves)?),
         Heartbeat { engine: Some(engine), .. } => AgentMessage::Engine(read(engine)?),
+        Heartbeat { is_link_slow: true, .. } => AgentMessage::SlowLink,
         Heartbeat { tunnel_keys: Some(list), .. } => AgentMessage::TunnelKeys(tunnel_keys(list.keys)?),
         Heartbeat { encryption: Some(report), .. } => AgentMessage::Encryption(read(report)?),
         Heartbeat { listening: Some(list), .. } => {
@@ -139,6 +140,7 @@ impl From<&AgentMessage> for wire::AgentMessage {
                 build_heartbeat(|it| it.moves = Some(wire::MovesReport { moves: states.to_wire() }))
             }
             AgentMessage::Engine(engine) => build_heartbeat(|it| it.engine = engine.to_wire()),
+            AgentMessage::SlowLink => build_heartbeat(|it| it.is_link_slow = true),
             AgentMessage::TunnelKeys(keys) => {
                 build_heartbeat(|it| it.tunnel_keys = Some(wire::TunnelKeys { keys: keys.to_wire() }))
             }

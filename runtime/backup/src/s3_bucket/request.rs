@@ -10,14 +10,17 @@ use reqwest::header::{CONTENT_LENGTH, HeaderMap, RANGE};
 use reqwest::{Client, RequestBuilder, Response, StatusCode, Url};
 use rusty_s3::Method;
 use swarm_errors::chain;
+use tokio::sync::watch;
 
 use super::xml;
-use crate::backoff;
+use crate::{backoff, progress};
 
 pub(super) const CONTENT_MD5: &str = "content-md5";
 /// The longest wait for the next chunk of an object.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The timeout of one attempt, long enough to upload one part.
+/// A request's body is sent in pieces of this size, each of which counts as progress.
+const PIECE_BYTES: usize = 64 << 10;
+/// The longest time without progress in one attempt. A store may take minutes to assemble the parts of an upload.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 /// The size limit for responses other than objects. A listing has 1,000 keys of up to 1 KiB.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
@@ -45,7 +48,6 @@ impl Request {
 
     /// Starts to download an object at `offset`. Returns the first chunk, and the response to read the rest from.
     pub async fn start_download(self, offset: u64) -> io::Result<(Bytes, Response)> {
-        let timed_out = || RequestError::Temporary(io::Error::other("timed out waiting for the S3 endpoint"));
         let mut delays = backoff::retry_delays();
         loop {
             let delay = match tokio::time::timeout(IDLE_TIMEOUT, self.open_once(offset)).await {
@@ -58,9 +60,22 @@ impl Request {
     }
 
     async fn send_once<T>(&self, parse: fn(&HeaderMap, &str) -> io::Result<T>) -> Result<T, RequestError> {
-        let response = self.build().timeout(REQUEST_TIMEOUT).send().await?;
-        let (status, headers) = (response.status(), response.headers().clone());
-        let body = read_body(Vec::new(), response).await?;
+        let (sent, mut pieces) = watch::channel(());
+        let mut exchange = std::pin::pin!(async {
+            let response = self.build(sent).send().await?;
+            Ok::<_, RequestError>((
+                response.status(),
+                response.headers().clone(),
+                read_body(Vec::new(), response).await?,
+            ))
+        });
+        let (status, headers, body) = loop {
+            tokio::select! {
+                done = tokio::time::timeout(REQUEST_TIMEOUT, &mut exchange) => break done.map_err(|_| timed_out())??,
+                Ok(()) = pieces.changed() => progress::record(),
+            }
+        };
+        progress::record();
         // S3 may send status 200 before the operation finishes, and then report an error in the body.
         if !status.is_success() || xml::parse_error(&body).is_some() {
             return Err(RequestError::from_response(status, &body));
@@ -69,7 +84,8 @@ impl Request {
     }
 
     async fn open_once(&self, offset: u64) -> Result<(Bytes, Response), RequestError> {
-        let mut response = self.build().header(RANGE, format!("bytes={offset}-")).send().await?;
+        let mut response =
+            self.build(watch::Sender::new(())).header(RANGE, format!("bytes={offset}-")).send().await?;
         let status = response.status();
         let first = response.chunk().await?.unwrap_or_default();
         let is_whole = status != StatusCode::PARTIAL_CONTENT;
@@ -84,10 +100,17 @@ impl Request {
         Ok((first, response))
     }
 
-    fn build(&self) -> RequestBuilder {
+    /// `sent` is notified whenever the connection accepts another piece of the body.
+    fn build(&self, sent: watch::Sender<()>) -> RequestBuilder {
+        let body = self.body.clone();
+        let pieces = (0..body.len()).step_by(PIECE_BYTES).map(move |at| {
+            sent.send_replace(());
+            Ok::<_, io::Error>(body.slice(at..body.len().min(at + PIECE_BYTES)))
+        });
+        let body = reqwest::Body::wrap_stream(futures_util::stream::iter(pieces));
+
         // hyper omits the length of an empty body, which Google rejects with status 411.
-        let with_body =
-            |request: RequestBuilder| request.header(CONTENT_LENGTH, self.body.len()).body(self.body.clone());
+        let with_body = |request: RequestBuilder| request.header(CONTENT_LENGTH, self.body.len()).body(body);
         let url = self.url.clone();
         let request = match self.method {
             Method::Head => self.http.head(url),
@@ -101,6 +124,10 @@ impl Request {
             None => request,
         }
     }
+}
+
+fn timed_out() -> RequestError {
+    RequestError::Temporary(io::Error::other("timed out waiting for the S3 endpoint"))
 }
 
 enum RequestError {

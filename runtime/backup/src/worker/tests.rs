@@ -31,17 +31,24 @@ impl Store for UndeletableStore {
     }
 }
 
-/// A pipe to a caller that disconnects after the worker's first frame.
-struct Disconnecting(bool);
+/// A store whose connection breaks when a backup is read back.
+struct Disconnecting<'a>(&'a DirectoryStore);
 
-impl Write for Disconnecting {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.0 { Err(io::ErrorKind::BrokenPipe.into()) } else { Ok(bytes.len()) }
+impl Store for Disconnecting<'_> {
+    fn files(&self) -> io::Result<Vec<(String, u64)>> {
+        self.0.files()
     }
 
-    fn flush(&mut self) -> io::Result<()> {
-        self.0 = true;
-        Ok(())
+    fn read(&self, _: &str) -> io::Result<Box<dyn Read + '_>> {
+        Err(io::ErrorKind::BrokenPipe.into())
+    }
+
+    fn write(&self, file: &str) -> io::Result<Box<dyn Upload + '_>> {
+        self.0.write(file)
+    }
+
+    fn remove(&self, file: &str) -> io::Result<()> {
+        self.0.remove(file)
     }
 }
 
@@ -63,12 +70,7 @@ fn scheduled_at(second: i64) -> Backup {
 }
 
 fn put(store: &dyn Store, second: i64, recipients: &[String], mut input: impl Read) -> PutResult {
-    let mut output = Vec::new();
-    upload_backup(store, scheduled_at(second), KEEP_ONE, recipients, (&mut input, &mut output)).unwrap();
-    let mut output = &output[..];
-    let (kind, result) = std::iter::from_fn(|| protocol::read_frame(&mut output).ok()).last().unwrap();
-    assert_eq!(kind, FrameKind::End);
-    serde_json::from_slice(&result).unwrap()
+    upload_backup(store, scheduled_at(second), KEEP_ONE, recipients, (&mut input, &mut io::sink())).unwrap()
 }
 
 fn get(store: &dyn Store, backup: Option<&str>, identity: &str) -> Result<Vec<u8>, String> {
@@ -90,8 +92,9 @@ fn key_pair() -> (String, String) {
 fn an_interrupted_verification_leaves_a_backup_that_is_restored_only_by_name() {
     let (_home, store) = open();
     let interrupt = |second| {
-        let pipes = (&mut frames(b"unchecked", ""), &mut Disconnecting(false));
-        let error = upload_backup(&store, scheduled_at(second), KEEP_ONE, &[], pipes).unwrap_err();
+        let pipes = (&mut frames(b"unchecked", ""), &mut io::sink());
+        let error =
+            upload_backup(&Disconnecting(&store), scheduled_at(second), KEEP_ONE, &[], pipes).unwrap_err();
         assert!(error.to_string().ends_with("not verified: broken pipe"), "{error}");
     };
     interrupt(1);

@@ -13,8 +13,6 @@ use crate::oidc::is_loopback;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The timeout of one file, long enough to download 100 MB at 1 Mbit/s.
-const FILE_TIMEOUT: Duration = Duration::from_secs(20 * 60);
 const MAX_REDIRECTS: usize = 10;
 
 /// A directory on a web server.
@@ -99,8 +97,7 @@ fn build_client(directory: &Url) -> Result<Client> {
             .user_agent(concat!("swarmctl/", env!("CARGO_PKG_VERSION")))
             .redirect(Policy::custom(follow))
             .connect_timeout(CONNECT_TIMEOUT)
-            .read_timeout(IDLE_TIMEOUT)
-            .timeout(FILE_TIMEOUT);
+            .read_timeout(IDLE_TIMEOUT);
         if is_loopback(directory) { builder.no_proxy() } else { builder }
     };
     // The default client fails to build on a machine without CA certificates, which plain HTTP does not need.

@@ -155,6 +155,11 @@ impl Host {
         Ok(self.read_fact("check_reboot", "required").await? == "yes")
     }
 
+    /// Whether the default data directory has a cluster membership or a volume.
+    pub async fn has_data(&self) -> Result<bool> {
+        Ok(self.read_fact("check_data", "data").await? == "yes")
+    }
+
     pub async fn boot_id(&self) -> Result<String> {
         self.read_fact("print_boot_id", "boot").await
     }

@@ -35,6 +35,14 @@ probe() {
     "packages=$(package_manager)" "glibc=$(glibc_version)" "cloud_init=$(if runs_cloud_init; then echo running; fi)"
 }
 
+check_data() {
+  found=no
+  for path in /var/lib/swarm/node.json /var/lib/swarm/volumes/*; do
+    if [ -e "$path" ] && [ "${path##*/}" != lost+found ]; then found=yes; fi
+  done
+  printf '\ndata=%s\n' "$found"
+}
+
 # Prints nothing on a host with another C library.
 glibc_version() {
   { getconf GNU_LIBC_VERSION || ldd --version; } 2>/dev/null | sed -n '1s/.* \([0-9][0-9]*\.[0-9][0-9.]*\)$/\1/p'
@@ -145,6 +153,8 @@ activate() {
   wait_for_cloud_init
   # The output is captured, so that a lost connection cannot interrupt the package manager.
   output=$(install_package "$1" 2>&1 9>&-) || fail "cannot install the package: $output"
+  # The tarball has no script that does this; see deploy/packaging/after-install.sh.
+  [ ! -w /etc/needrestart/conf.d ] || echo "\$nrconf{override_rc}{qr(^swarmd)} = 0;" >/etc/needrestart/conf.d/swarmd.conf
   systemctl daemon-reload
   systemctl enable --quiet swarmd
   runs_staged || systemctl restart swarmd 9>&- || fail "swarmd does not start: $(journalctl -u swarmd -n 10 -o cat)"

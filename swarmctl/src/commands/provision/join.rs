@@ -80,7 +80,7 @@ pub async fn add(manager: &Client, args: AddNodeArgs) -> Result<()> {
 }
 
 /// Rejects invalid arguments before the first login, and returns the source of the packages.
-fn check_arguments(args: &NewHostsArgs) -> Result<PackageSource> {
+pub(super) fn check_arguments(args: &NewHostsArgs) -> Result<PackageSource> {
     let is_address = |text: &&str| text.parse::<IpAddr>().is_ok() || text.parse::<SocketAddr>().is_ok();
     if let Some(address) = args.advertise_addr.as_deref().filter(is_address).filter(|_| args.hosts.len() > 1)
     {
@@ -102,7 +102,7 @@ fn check_context(files: &ContextStore, name: &str, cluster: &str) -> Result<()> 
         .hint("choose another name with --name, or add the hosts to its cluster: swarmctl node add HOST..."))
 }
 
-async fn running_daemons(hosts: &[Host]) -> Result<Vec<Option<DaemonConnection>>> {
+pub(super) async fn running_daemons(hosts: &[Host]) -> Result<Vec<Option<DaemonConnection>>> {
     let mut daemons = Vec::new();
     for host in hosts {
         daemons.push(if host.runs_daemon { Some(host.connect_daemon("swarmctl").await?) } else { None });
@@ -111,7 +111,7 @@ async fn running_daemons(hosts: &[Host]) -> Result<Vec<Option<DaemonConnection>>
 }
 
 /// Installs and checks all hosts before the first one joins. `cluster` is empty if it does not exist yet.
-async fn prepare_hosts(
+pub(super) async fn prepare_hosts(
     hosts: &[Host],
     running: Vec<Option<DaemonConnection>>,
     cluster: &str,
@@ -179,6 +179,20 @@ async fn join(
     role: Role,
     args: &NewHostsArgs,
 ) -> Result<()> {
+    request_join(host, daemon, manager, role, args).await?;
+    // Wait only for `Ready`: `Healthy` can fail while another manager is down, which this node may be replacing.
+    health::wait(host, daemon, manager, HealthGoal::Ready, args.install.timeout).await?;
+    host.report("ready");
+    Ok(())
+}
+
+pub(super) async fn request_join(
+    host: &Host,
+    daemon: &DaemonConnection,
+    manager: &Client,
+    role: Role,
+    args: &NewHostsArgs,
+) -> Result<()> {
     // Reread the daemon's status: a join that an interrupted earlier run started may have finished meanwhile.
     let daemon = &daemon.refreshed().await.map_err(|failure| host.failure(failure))?;
     if daemon.status.cluster_id.is_empty() {
@@ -192,15 +206,13 @@ async fn join(
         let (token, managers) = get_join_token(manager, role).await?;
         let advertise_address = args.advertise_addr.clone().unwrap_or_default();
         let request = v1::JoinRequest { token, managers, advertise_address, ..Default::default() };
-        daemon.local.clone().join(request).await.map_err(|error| node_failure(host, error))?;
+        let joined = daemon.local.clone().join(request).await.map_err(|error| node_failure(host, error))?;
+        joined.get_ref().warnings.iter().for_each(|warning| host.report(format_args!("warning: {warning}")));
     } else if matches!(role, Role::Manager) && daemon.status.role() != v1::NodeRole::Manager {
         return Err(host
             .failure(Failure::failed("the node has already joined as a worker"))
             .hint(format!("swarmctl node promote {}", daemon.status.hostname)));
     }
-    // Wait only for `Ready`: `Healthy` can fail while another manager is down, which this node may be replacing.
-    health::wait(host, daemon, manager, HealthGoal::Ready, args.install.timeout).await?;
-    host.report("ready");
     Ok(())
 }
 
@@ -208,7 +220,7 @@ async fn join(
 fn node_failure(host: &Host, error: tonic::Status) -> Failure {
     let hint = if legacy::reached_no_manager(&error) {
         "open the cluster's ports in the security group, ufw or firewalld (\"Firewalls\" in docs/install.md), and run \
-         this command again; the hosts must reach each other at their own addresses, without NAT"
+         this command again; every host must reach the managers at their own addresses"
     } else if legacy::has_foreign_address(&error) {
         "omit --advertise-addr or pass an interface name; a cloud server's public address is usually behind NAT"
     } else {

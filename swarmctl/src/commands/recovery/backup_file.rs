@@ -5,30 +5,52 @@ use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::path::Path;
 
-use crate::commands::volume::backup::read_identity;
+use swarm_backup::Layer;
+
 use crate::failure::{Failure, Result};
 
 const AGE_MAGIC: &[u8] = b"age-encryption.org/";
 const TAR_BLOCK_BYTES: usize = 512;
 
-/// Returns the bytes of the plain backup file.
-pub fn open(path: &Path, identity: Option<&Path>) -> Result<Box<dyn Read + Send>> {
+const MAX_LAYER_LIST_BYTES: u64 = 32 << 20;
+
+/// Returns the bytes of the plain backup file. `keys` is the content of an age identity file.
+pub fn open(path: &Path, keys: &str) -> Result<Box<dyn Read + Send>> {
+    let unreadable = |error: io::Error| Failure::unreadable(path.display(), error);
+    match is_encrypted(path) {
+        true => first_entry(decrypt(path, keys)?).map_err(unreadable),
+        false => Ok(Box::new(BufReader::new(File::open(path).map_err(unreadable)?))),
+    }
+}
+
+/// Returns the image layers that the backup's location should have, or `None` if the backup was made without them.
+pub fn layers(path: &Path, keys: &str) -> Result<Option<Vec<Layer>>> {
+    if !is_encrypted(path) {
+        return Ok(None);
+    }
+    for entry in tar::Archive::new(zstd::Decoder::new(decrypt(path, keys)?)?).entries()? {
+        let entry = entry?;
+        if *entry.path_bytes() == *Layer::LIST_FILE.as_bytes() {
+            return Ok(serde_json::from_reader(BufReader::new(entry.take(MAX_LAYER_LIST_BYTES)))
+                .map_err(io::Error::from)?);
+        }
+    }
+    Ok(None)
+}
+
+fn decrypt(path: &Path, keys: &str) -> Result<impl Read + Send + use<>> {
     let shown = path.display();
     let unreadable = |error: io::Error| Failure::unreadable(&shown, error);
     let file = BufReader::new(File::open(path).map_err(unreadable)?);
-    if !is_encrypted(path) {
-        return Ok(Box::new(file));
-    }
-    if identity.is_none() {
+    if keys.is_empty() {
         return Err(Failure::usage(format!("{shown} is encrypted with age"))
             .hint("add --identity FILE, with the key from age-keygen"));
     }
-    let keys = read_identity(identity)?;
+
     let keys: Vec<age::x25519::Identity> = keys.lines().filter_map(|line| line.trim().parse().ok()).collect();
-    let decrypted = age::Decryptor::new_buffered(file)
+    age::Decryptor::new_buffered(file)
         .and_then(|it| it.decrypt(keys.iter().map(|key| key as &dyn age::Identity)))
-        .map_err(|error| Failure::failed(format!("cannot decrypt {shown}")).cause(error.to_string()))?;
-    first_entry(decrypted).map_err(unreadable)
+        .map_err(|error| Failure::failed(format!("cannot decrypt {shown}")).cause(error.to_string()))
 }
 
 /// A pipe is not examined, because that would consume its first bytes.

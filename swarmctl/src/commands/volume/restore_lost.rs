@@ -188,22 +188,24 @@ async fn with_other_volumes(
             name: name.clone(),
             node: named.node.clone(),
             place: place.clone(),
+            may_be_empty: true,
             ..Default::default()
         };
-        let listed = match place {
-            None => Err("the volume has no backup schedule, and --from is not set".to_owned()),
-            Some(_) => match fetch_backups(client, list).await {
-                Ok(backups) if backups.is_empty() => {
-                    Err("the backup location contains no backups of this volume".to_owned())
-                }
-                listed => listed.map_err(|failure| failure.to_one_line()),
-            },
+        let failed =
+            |failure: Failure| failure.with_subject(&format!("cannot list the backups of volume {name}"));
+        let (listed, problem) = match place {
+            None => (Vec::new(), "the volume has no backup schedule, and --from is not set"),
+            Some(_) => (
+                fetch_backups(client, list).await.map_err(failed)?,
+                "the backup location contains no backups of this volume",
+            ),
         };
-        lists.push(listed.map_err(|problem| {
-            Failure::failed(format!("found no backup of volume {name}")).cause(problem).hint(format!(
-                "if the volume has no backup, add --empty {name} to start with an empty volume"
-            ))
-        })?);
+        if listed.is_empty() {
+            return Err(Failure::failed(format!("found no backup of volume {name}")).cause(problem).hint(
+                format!("if the volume has no backup, add --empty {name} to start with an empty volume"),
+            ));
+        }
+        lists.push(listed);
         let (name, of) = (name.clone(), name.clone());
         restores.push(v1::RestoreVolume { name, of, place, backup: String::new(), ..named.clone() });
     }
@@ -262,7 +264,7 @@ fn confirm_losses(name: &str, plan: &v1::RestorePlan, yes: bool) -> Result<()> {
 }
 
 /// Assigns the volumes to the new node. Retries, because a new leader rejects this until the nodes report.
-async fn finish_restore(client: &Client, request: v1::FinishRestoreRequest) -> Result<()> {
+pub async fn finish_restore(client: &Client, request: v1::FinishRestoreRequest) -> Result<()> {
     let deadline = Instant::now() + FINISH_TIMEOUT;
     loop {
         match client.volumes().finish_restore(request.clone()).await {

@@ -142,7 +142,17 @@ impl SyncedPath<'_> {
         record: &UploadRecord,
         small: Option<&Snapshot>,
     ) -> Result<Option<CopyMethod>> {
-        let is_changed = match (record.stamp.full_upload, small.zip(record.uploaded_hashes.as_ref())) {
+        let mut last = record.stamp.full_upload;
+        // The volume starts empty after the loss of its node, but keeps its record.
+        let is_wiped = last.is_some_and(|it| it.bytes > 0)
+            && !self.volume.owner_id.is_empty()
+            && !super::is_filled(self.volume)
+            && matches!(super::has_entry(self.client, self.volume, |bytes| bytes > 0).await, Ok(false));
+        if let Some(last) = last.as_mut().filter(|_| is_wiped) {
+            last.bytes = 0;
+        }
+        let is_changed = match (last, small.zip(record.uploaded_hashes.as_ref())) {
+            _ if is_wiped => true,
             _ if self.scan.is_untouched() => false,
             (Some(last), _) => {
                 Snapshot::digest(self.path(), &self.desired.missing_directories)? != last.digest
@@ -159,8 +169,7 @@ impl SyncedPath<'_> {
                 "a deployed service can write to the volume, or each node has its own",
             ));
         }
-        let mirror =
-            Mirror::plan(self.client, (self.volume, self.desired), record.stamp.full_upload, &mounts).await?;
+        let mirror = Mirror::plan(self.client, (self.volume, self.desired), last, &mounts).await?;
         Ok(Some(CopyMethod::Mirror(Box::new(mirror))))
     }
 

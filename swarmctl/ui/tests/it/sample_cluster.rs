@@ -376,6 +376,13 @@ impl v1::events_server::Events for FakeManager {
 }
 
 impl v1::stacks_server::Stacks for FakeManager {
+    async fn verify(
+        &self,
+        _: Request<v1::VerifyStackRequest>,
+    ) -> Result<Response<v1::DeployStackResponse>, Status> {
+        Err(Status::unimplemented("the dashboard does not verify stacks"))
+    }
+
     async fn get(&self, _: Request<v1::GetStackRequest>) -> Result<Response<v1::Stack>, Status> {
         use v1::stack::revision::Outcome;
         let revision =

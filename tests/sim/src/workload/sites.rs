@@ -173,6 +173,21 @@ impl<'a> Draw<'a> {
         spec
     }
 
+    pub fn accept_mixed_data(&mut self) -> Option<AcceptMixedData> {
+        let is_sent = self.rarely().is_some() || self.workload.mixed_sites.contains(self.site);
+        is_sent.then(|| AcceptMixedData(self.discarding().name("db")))
+    }
+
+    pub fn verify_stack(&mut self) -> VerifyStack {
+        let (ttl, has_passed) = (Duration::from_secs(30), self.pick([true, false]));
+        let step = self.pick([
+            VerifyStep::CreateVolumes,
+            VerifyStep::StartServices { ttl },
+            VerifyStep::Record { has_passed },
+        ]);
+        VerifyStack { name: self.site.to_owned(), step }
+    }
+
     pub fn roll_back_stack(&mut self) -> RollbackStack {
         RollbackStack {
             name: self.site.to_owned(),

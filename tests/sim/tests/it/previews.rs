@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use swarm_manager_core::api::{
-    CreateFile, CreateVolume, DeployStack, GetStack, ListFiles, ListImages, ListNetworks, ListServices,
-    ListStacks, ListVolumes, PreviewRequest, PutImage, RemoveService, RemoveStack, StackSpec,
+    CreateFile, CreateToken, CreateVolume, DeployStack, GetStack, ListFiles, ListImages, ListNetworks,
+    ListServices, ListStacks, ListVolumes, PreviewRequest, PutImage, RemoveService, RemoveStack, StackSpec,
+    VerifyStack, VerifyStep,
 };
 use swarm_model::{
     FileContent, FileKey, FileKind, FileTarget, FileUse, Image, Mount, MountKind, NetworkSpec, PortMode,
@@ -224,4 +225,52 @@ fn a_failed_preview_does_not_roll_back_to_its_revision_without_services() {
         state(world) == StackState::Failed
     });
     assert!(names(&mut world).contains(&format!("{PREVIEW}_web")));
+}
+
+#[test]
+fn the_copy_of_a_verification_is_isolated_and_outlives_no_client() {
+    let mut world = world_with_shop();
+    let before = names(&mut world);
+    let verify = |step| VerifyStack { name: "shop".to_owned(), step };
+    world.command(verify(VerifyStep::StartServices { ttl: TTL })).expect_err("the volumes come first");
+    world.command(verify(VerifyStep::CreateVolumes)).unwrap();
+    world.command(verify(VerifyStep::CreateVolumes)).expect_err("one verification runs at a time");
+    world.command(verify(VerifyStep::StartServices { ttl: TTL })).unwrap();
+    world.run_for(TTL / 2);
+    let services = world.query(ListServices).unwrap();
+    let copy = &services.iter().find(|it| it.service.spec.name == "shop--verify_web").unwrap().service.spec;
+    assert!(copy.routes.is_empty() && copy.ports.is_empty());
+    assert_eq!(copy.task.container.volumes().collect::<Vec<_>>(), ["shop--verify_data"]);
+    let networks = world.query(ListNetworks).unwrap();
+    let internal = networks.iter().map(|it| &it.network.spec).filter(|it| it.internal).map(|it| &it.name);
+    assert_eq!(
+        internal.chain(copy.task.container.networks.keys()).collect::<Vec<_>>(),
+        ["shop--verify_net"; 2]
+    );
+    world.run_for(TTL);
+    assert_eq!(names(&mut world), before);
+}
+
+#[test]
+fn a_verification_gives_no_foreign_object_to_the_stacks_scoped_operators() {
+    let mut world = world_with_shop();
+    super::stacks::deploy_and_wait(&mut world, &stack("bank"));
+    let scope =
+        Some(swarm_model::Scope { stacks: vec!["shop".to_owned()], hosts: Vec::new(), images: Vec::new() });
+    let (role, proof) = (swarm_model::OperatorRole::Deployer, swarm_model::TokenProof::Secret([1; 32]));
+    world
+        .command(CreateToken { name: "ci".to_owned(), role, scope, proof, lifetime: Some(TTL * 100) })
+        .unwrap();
+    let [mut with_secret, mut with_volume] = [stack("shop"), stack("shop")];
+    with_secret.services[0].task.container.files[0].file.name = "bank_key".to_owned();
+    let mut reader = specs::service("shop_reader", 1);
+    reader.task.container.mounts = vec![specs::volume_mount("bank_data", "/data")];
+    with_volume.services.push(reader);
+    for spec in [with_secret, with_volume] {
+        super::stacks::deploy_and_wait(&mut world, &spec);
+        let error = world
+            .command(VerifyStack { name: "shop".to_owned(), step: VerifyStep::CreateVolumes })
+            .unwrap_err();
+        assert!(error.to_string().contains("may not read"), "{error}");
+    }
 }

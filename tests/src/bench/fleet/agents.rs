@@ -89,5 +89,6 @@ pub fn fake_engine(hostname: &str, data_address: Ipv4Addr) -> EngineDescription 
         devices: [].into(),
         unsupported_limits: Default::default(),
         memory_limit_bytes: None,
+        lacks_ipv6_mtu: false,
     }
 }

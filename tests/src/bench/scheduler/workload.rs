@@ -82,6 +82,7 @@ impl Host {
                 devices: [].into(),
                 unsupported_limits: Default::default(),
                 memory_limit_bytes: None,
+                lacks_ipv6_mtu: false,
             },
             index: 1,
             next_address: 0,

@@ -42,7 +42,7 @@ impl Customers {
             eventually("a customer logs in", || post(address, &cookies, "login", "name=ada"));
             let shared = Arc::clone(&shared);
             let order = move |shared: &Shared, number: u32| {
-                let article = format!("{node}-{number}");
+                let article = format!("{address}-{number}");
                 let outcome = post(address, &cookies, "orders", &format!("article={article}"));
                 shared.orders.lock().push(Order { node, article, finished_at: Instant::now(), outcome });
             };
@@ -86,6 +86,10 @@ impl Customers {
     pub fn stop(mut self) -> Vec<String> {
         self.shared.stop.store(true, Ordering::Relaxed);
         self.threads.drain(..).for_each(|thread| drop(thread.join()));
+        self.confirmed()
+    }
+
+    pub fn confirmed(&self) -> Vec<String> {
         let orders = self.shared.orders.lock();
         orders.iter().filter(|order| order.outcome.is_ok()).map(|order| order.article.clone()).collect()
     }

@@ -122,6 +122,7 @@ fn engine(number: u32) -> EngineDescription {
         devices: [].into(),
         unsupported_limits: Default::default(),
         memory_limit_bytes: None,
+        lacks_ipv6_mtu: false,
     }
 }
 

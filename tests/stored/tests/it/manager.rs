@@ -90,6 +90,7 @@ fn config(recording: &Recording, directory: &str) -> ManagerConfig {
         devices: [].into(),
         unsupported_limits: Default::default(),
         memory_limit_bytes: None,
+        lacks_ipv6_mtu: false,
     };
     ManagerConfig {
         directory: recording.path(directory),

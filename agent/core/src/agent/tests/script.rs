@@ -34,6 +34,7 @@ pub fn config() -> CoreConfig {
         devices: [].into(),
         unsupported_limits: Default::default(),
         memory_limit_bytes: None,
+        lacks_ipv6_mtu: false,
     };
     let parallelism = Parallelism { prepare: 2, start: 1, remove: 1 };
     let managers = vec!["m1:1".to_owned()];

@@ -115,6 +115,12 @@ fn port_status(data_path: &DataPath, is_draining: bool, path: &str) -> (StatusCo
         return (StatusCode::SERVICE_UNAVAILABLE, "this node's network is not initialized".to_owned());
     };
     match network.backend_count(port) {
+        None if data_path.desired_routes.borrow().as_deref().is_some_and(super::saved_routes::lacks_keys) => {
+            (
+                StatusCode::SERVICE_UNAVAILABLE,
+                "this node needs a manager for the keys of its routes".to_owned(),
+            )
+        }
         None => {
             let (status, text) = proxy_status(&data_path.node, port);
             (status, text.to_owned())

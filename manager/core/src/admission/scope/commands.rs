@@ -230,6 +230,14 @@ pub fn rollback_stack(check: &ScopeCheck<'_, '_>, command: &mut RollbackStack) -
     check.check_own_stack(&command.name)
 }
 
+/// The copy's deployment passes [`deploy_stack`] later.
+pub fn verify_stack(
+    check: &ScopeCheck<'_, '_>,
+    command: &mut crate::admission::stack::VerifyStack,
+) -> Verdict {
+    check.check_own_stack(&command.name)
+}
+
 pub fn remove_stack(check: &ScopeCheck<'_, '_>, command: &mut RemoveStack) -> Verdict {
     check.check_own_stack(&command.name)
 }

@@ -84,6 +84,12 @@ impl Fleet {
         Some(Prober { node, session: member.session?, reports_failed_probes: member.reports_failed_probes })
     }
 
+    pub fn record_slow_link(&mut self, node: NodeId) {
+        if let Some(member) = self.members.get_mut(&node) {
+            member.slow_link_until = member.last_contact + swarm_model::NodeLossTimeouts::SLOW_LINK_PERIOD;
+        }
+    }
+
     pub fn set_reports_failed_probes(&mut self, node: NodeId, reports: bool) {
         if let Some(member) = self.members.get_mut(&node) {
             member.reports_failed_probes = reports;

@@ -550,3 +550,15 @@ fn a_host_that_was_briefly_cut_off_with_its_prober_is_probed_again() {
         assert_eq!(cluster.lost(), [0; 0], "cut at {cut}");
     }
 }
+
+#[test]
+fn a_host_on_a_slow_link_gets_the_longer_timeout() {
+    let mut cluster = TestCluster::new(7);
+    cluster.run_to(2_000);
+    cluster.fleet.record_slow_link(node(2));
+    cluster.dead_hosts = [2, 3].into();
+    for (end, expected) in [(25_000, vec![3]), (40_000, vec![3, 2])] {
+        cluster.run_to(end);
+        assert_eq!(cluster.lost.iter().map(|it| it.0).collect::<Vec<_>>(), expected);
+    }
+}

@@ -8,6 +8,11 @@ use swarm_model::{NodeId, Preview, RestoredPreview, TaskId, Timestamp, Volume};
 use crate::store::Store;
 
 impl Store {
+    /// Returns the rebuild that no operator has confirmed yet.
+    pub fn rebuild(&self) -> Option<&swarm_model::Rebuild> {
+        self.cluster()?.rebuild.as_deref()
+    }
+
     /// Cancels all pending volume deletions and moves after a recovery, because the recovered state may be outdated and
     /// the copies to be deleted may by now be the only remaining data.
     pub fn cancel_volume_deletions(&mut self) {

@@ -57,6 +57,7 @@ impl Store {
                 proven: None,
                 status: status.clone(),
                 preview: None,
+                verification: None,
             },
             |stack| Stack::clone(stack),
         );
@@ -217,6 +218,17 @@ impl Store {
         preview.restored.take_if(|_| preview.expires_at != expires_at);
         preview.expires_at = expires_at;
         Ok(StoreChange::Stack(Vec::new()))
+    }
+
+    pub(super) fn record_verification(
+        &mut self,
+        stamp: EntryStamp,
+        name: &String,
+        has_passed: bool,
+    ) -> Result {
+        let stack = self.tables.stacks.get_mut(name).ok_or(ApplyError::NotFound("stack"))?;
+        Arc::make_mut(stack).verification = Some(swarm_model::Verification { at: stamp.at, has_passed });
+        Ok(StoreChange::Nothing)
     }
 
     pub(super) fn expire_preview(&mut self, name: &String) -> Result {

@@ -123,7 +123,23 @@ impl Store {
         Ok(StoreChange::Volumes(vec![name]))
     }
 
+    /// A passed verification says nothing about another location or key, so such a change clears it.
     pub(super) fn set_backups(&mut self, name: String, schedule: Option<BackupSchedule>) -> Result {
+        let current =
+            self.volume(&name).and_then(|it| it.backups.as_ref()).map(|it| (&it.location, &it.recipients));
+        if schedule.as_ref().is_some_and(|it| current != Some((&it.location, &it.recipients))) {
+            let users =
+                self.services().filter(|it| it.spec.task.container.volumes().any(|volume| *volume == name));
+            let stacks = users.filter_map(|it| self.stack(crate::store::stack_of(&it.spec.labels)?));
+            let passed = stacks.filter(|it| it.verification.as_ref().is_some_and(|it| it.has_passed));
+            for stack in passed.map(|it| it.name.clone()).collect::<Vec<_>>() {
+                self.tables
+                    .stacks
+                    .get_mut(&stack)
+                    .into_iter()
+                    .for_each(|it| Arc::make_mut(it).verification = None);
+            }
+        }
         self.change_backups(name, |backups| *backups = schedule)
     }
 

@@ -63,6 +63,8 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
         | Action::UpdateHold { .. }
         | Action::RemoveHold { .. }
         | Action::ExpirePreview { .. }
+        | Action::RecordVerification { .. }
+        | Action::SetRebuild { rebuild: Some(_) }
         | Action::ForgetTask { .. }
         | Action::ForgetService { .. }
         | Action::ForgetStack { .. }
@@ -94,6 +96,11 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
                 [store.trash_retention(), *retention].map(|it| format!("{}s", it.as_secs()));
             cluster(Detail::Options(vec![FieldChange::new("trash-retention", before, after)]))
         }
+        Action::SetRebuild { rebuild: None } => cluster(Detail::Options(vec![FieldChange::new(
+            "rebuild",
+            "unconfirmed".to_owned(),
+            "confirmed".to_owned(),
+        )])),
         Action::SetHealthPort { port } => cluster(Detail::HealthPort(*port)),
         Action::SetProxy { settings } => cluster(Detail::Options(store.cluster()?.proxy.changes(settings))),
         Action::SetClusterBackups { schedule } => cluster(schedule_detail(schedule.as_deref())),

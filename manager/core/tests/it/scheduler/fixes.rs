@@ -78,6 +78,7 @@ impl RandomCluster {
                 devices: [].into(),
                 unsupported_limits: Default::default(),
                 memory_limit_bytes: None,
+                lacks_ipv6_mtu: false,
             },
             index: number as u16,
             next_address: 0,

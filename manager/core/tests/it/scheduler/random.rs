@@ -258,6 +258,7 @@ impl SchedulerPair {
                 devices: if cpu % 2 == 0 { [DEVICE.to_owned()].into() } else { [].into() },
                 unsupported_limits: Default::default(),
                 memory_limit_bytes: None,
+                lacks_ipv6_mtu: false,
             },
             index: id.into(),
             next_address: 0,

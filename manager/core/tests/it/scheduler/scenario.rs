@@ -139,6 +139,7 @@ impl Scenario {
             devices: words.placement.devices.iter().cloned().collect(),
             unsupported_limits: Default::default(),
             memory_limit_bytes: None,
+            lacks_ipv6_mtu: false,
         };
         let node = Node {
             id,

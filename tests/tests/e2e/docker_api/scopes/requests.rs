@@ -224,6 +224,7 @@ fn stacks(method: &str, own: &Objects, target: &Objects) -> Vec<Case> {
     match method {
         "List" => vec![case!(Filtered, ListStacksRequest)],
         "Get" => vec![case!(Rejected, GetStackRequest, name: name)],
+        "Verify" => vec![case!(Rejected, VerifyStackRequest, name: name, step: 3)],
         "Rollback" => vec![case!(Rejected, RollbackStackRequest, name: name, dry_run: true)],
         "Remove" => vec![case!(Rejected, RemoveStackRequest, name: name, volumes: true)],
         "Deploy" => {

@@ -19,6 +19,7 @@ pub(super) fn show_message(message: AgentMessage) -> String {
             format!("send heartbeat{shortage}{shutdown_notice}")
         }
         AgentMessage::Statuses(list) => format!("send{}", show_statuses(&list)),
+        AgentMessage::SlowLink => "send slow-link".to_owned(),
         AgentMessage::TunnelKeys(keys) => format!("send {} tunnel keys", keys.len()),
         AgentMessage::MeshApplied(version) => {
             format!("send mesh-applied {}.{}", version.epoch, version.number)

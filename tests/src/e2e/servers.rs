@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use swarm_test_support::run_bounded;
-use swarm_tests::e2e::{Cluster, KillOnDrop, Options, SmallDisk, binary, eventually};
 
-use crate::operators::Laptop;
+use super::{Cluster, KillOnDrop, Laptop, Options, SmallDisk, binary, eventually};
+
+const SETUP: &str = "the files and programs of the test servers are usable";
 
 pub struct Servers {
     /// Declared first, so that the servers are killed before the cluster is removed.
@@ -27,8 +28,8 @@ impl Servers {
         let cluster =
             Cluster::with(Options { nodes: count, unformed: true, in_memory: true, ..Options::default() });
         let directory = cluster.directory().join("ssh");
-        fs::create_dir(&directory).unwrap();
-        let _memory = SmallDisk::in_memory(&directory).unwrap();
+        fs::create_dir(&directory).expect(SETUP);
+        let _memory = SmallDisk::in_memory(&directory).expect(SETUP);
         let mut servers = Self {
             laptop: Laptop::new(&cluster, "laptop"),
             _memory,
@@ -47,7 +48,7 @@ impl Servers {
             config += &format!("Host s{number}\nHostName {}\n", servers.cluster.address(number));
             servers.boot(number);
         }
-        fs::write(servers.path("config"), config).unwrap();
+        fs::write(servers.path("config"), config).expect(SETUP);
         let ssh =
             format!("#!/bin/sh\necho \"$@\" >>{root}commands\nexec /usr/bin/ssh -F {root}config \"$@\"\n");
         write_executable(&servers.cluster.directory().join("laptop/bin/ssh"), &ssh);
@@ -55,6 +56,7 @@ impl Servers {
     }
 
     /// `sha256sum` dominates the installation time of a debug build. OpenSSL uses the processor's SHA instructions.
+    #[must_use]
     pub fn with_fast_checksums(self) -> Self {
         for number in 1..=self.cluster.network().node_count() {
             write_executable(
@@ -67,23 +69,26 @@ impl Servers {
 
     /// Packages a small program that runs this build's swarmd and forwards signals to it, for a test with many uploads.
     /// A script would not do, because an installation checks the executable of the service's process.
+    #[must_use]
     pub fn with_launcher(mut self) -> Self {
         self.packaged_daemon = self.shell("command -v timeout").trim().into();
         let launch = format!("exec swarmd --foreground 0 '{}'", binary("swarmd").display());
         for number in 1..=self.cluster.network().node_count() {
             let start = self.local_path(number, "start");
-            fs::write(&start, fs::read_to_string(&start).unwrap().replace("exec swarmd", &launch)).unwrap();
+            fs::write(&start, fs::read_to_string(&start).expect(SETUP).replace("exec swarmd", &launch))
+                .expect(SETUP);
         }
         self
     }
 
     /// Makes `cat` print the number of a server's reboots as its boot ID, because the servers share one kernel.
+    #[must_use]
     pub fn with_boot_ids(self) -> Self {
         let cat = "#!/bin/sh\n[ \"$*\" != /proc/sys/kernel/random/boot_id ] || exec wc -l /usr/local/boots\n\
                    exec /bin/cat \"$@\"\n";
         for number in 1..=self.cluster.network().node_count() {
             write_executable(&self.local_path(number, "sbin/cat"), cat);
-            fs::write(self.local_path(number, "boots"), "").unwrap();
+            fs::write(self.local_path(number, "boots"), "").expect(SETUP);
         }
         self
     }
@@ -91,18 +96,18 @@ impl Servers {
     fn boot(&mut self, number: u16) {
         self.cluster.terminate(number);
         let cluster = &self.cluster;
-        write_executable(&self.local_path(number, "sbin/systemctl"), include_str!("systemctl.sh"));
+        write_executable(&self.local_path(number, "sbin/systemctl"), include_str!("servers/systemctl.sh"));
         let start = format!(
             "[ ! -e /usr/local/broken ] && exec swarmd --data-dir {} --cgroup-parent {} >>{} 2>&1",
             cluster.data(number).display(),
             cluster.cgroup_parent(number),
             cluster.log(number).display()
         );
-        fs::write(self.local_path(number, "start"), start).unwrap();
+        fs::write(self.local_path(number, "start"), start).expect(SETUP);
         let mut command = Command::new("unshare");
-        command.args(["--mount", "--uts", "sh", "-c", include_str!("boot.sh"), "sh"]);
+        command.args(["--mount", "--uts", "sh", "-c", include_str!("servers/boot.sh"), "sh"]);
         command.arg(self.path("")).arg(format!("s{number}")).stdin(Stdio::null());
-        self.sshd.push(KillOnDrop(cluster.network().spawn(number, &mut command).unwrap()));
+        self.sshd.push(KillOnDrop(cluster.network().spawn(number, &mut command).expect(SETUP)));
         eventually("sshd listens", || {
             std::net::TcpStream::connect(cluster.endpoint(number, 22)).map_err(|error| error.to_string())
         });
@@ -118,19 +123,22 @@ impl Servers {
     }
 
     pub fn daemon_pid(&self, number: u16) -> String {
-        fs::read_to_string(self.local_path(number, "pid")).unwrap().trim().to_owned()
+        fs::read_to_string(self.local_path(number, "pid")).expect(SETUP).trim().to_owned()
     }
 
     /// The number of SSH logins to a server so far.
     pub fn logins(&self, server: &str) -> usize {
-        fs::read_to_string(self.path(&format!("{server}/sshd.log"))).unwrap().matches("Accepted ").count()
+        fs::read_to_string(self.path(&format!("{server}/sshd.log")))
+            .expect(SETUP)
+            .matches("Accepted ")
+            .count()
     }
 
     pub fn shell(&self, script: &str) -> String {
         let output =
-            run_bounded(Command::new("sh").args(["-ec", script]).current_dir(self.path(""))).unwrap();
+            run_bounded(Command::new("sh").args(["-ec", script]).current_dir(self.path(""))).expect(SETUP);
         assert!(output.status.success(), "{script}: {output:?}");
-        String::from_utf8(output.stdout).unwrap()
+        String::from_utf8(output.stdout).expect(SETUP)
     }
 
     /// Packs swarmd, and a script that runs this build's swarmctl. The version is appended to swarmd, so each version
@@ -147,7 +155,7 @@ impl Servers {
 }
 
 fn write_executable(path: &Path, text: &str) {
-    fs::create_dir_all(path.parent().unwrap()).unwrap();
-    fs::write(path, text).unwrap();
-    fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
+    fs::create_dir_all(path.parent().expect(SETUP)).expect(SETUP);
+    fs::write(path, text).expect(SETUP);
+    fs::set_permissions(path, fs::Permissions::from_mode(0o755)).expect(SETUP);
 }
