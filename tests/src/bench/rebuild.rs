@@ -23,10 +23,8 @@ use bucket::{Bucket, PLACE};
 const NODES: u16 = 3;
 /// Has the users and directories that the shop's packages create. The programs are mounted from this machine.
 const BASE_DOCKERFILE: &str = r"FROM busybox:1
-RUN /bin/busybox --install -s /bin
-RUN mkdir -p /etc /tmp && chmod 1777 /tmp && echo '#!/bin/sh' >/bin/apt-get && chmod +x /bin/apt-get \
- && printf '%s::/:/bin/sh\n' root:x:0:0 postgres:x:70:70 redis:x:71:71 nobody:x:65534:65534 >/etc/passwd \
- && install -d -o 70 /var/lib/postgresql
+RUN mkdir -pm1777 /etc /tmp /var/lib/postgresql; for f in apt-get install; do echo : >/bin/$f; chmod +x /bin/$f; done
+RUN printf '%s::/:/bin/sh\n' root:x:0:0 postgres:x:70:70 redis:x:71:71 nobody:x:65534:65534 >/etc/passwd
 ";
 
 #[derive(Debug, clap::Args)]
