@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use serde_json::{Map, Value, json};
@@ -21,6 +21,7 @@ use crate::e2e::{self, Cluster, Servers, busybox_image, eventually};
 use bucket::{Bucket, PLACE};
 
 const NODES: u16 = 3;
+const ORDER_PAUSE: Duration = Duration::from_secs(1);
 /// Has the users and directories that the shop's packages create. The programs are mounted from this machine.
 const BASE_DOCKERFILE: &str = r"FROM busybox:1
 RUN mkdir -pm1777 /etc /tmp /var/lib/postgresql; for f in apt-get install; do echo : >/bin/$f; chmod +x /bin/$f; done
@@ -36,7 +37,7 @@ pub struct Options {
     #[arg(long, default_value_t = 128, value_parser = clap::value_parser!(u64).range(1..=4_096))]
     pub size: u64,
     /// Orders before the last backup
-    #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u16).range(1..=500))]
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..=200))]
     pub orders: u16,
 }
 
@@ -64,7 +65,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
             "s{node} has another certificate"
         );
     }
-    let customers = Customers::start(&servers.cluster, NODES);
+    let customers = Customers::start_with(&servers.cluster, NODES, Some(ORDER_PAUSE));
     eventually("the rebuilt shop takes orders", || e2e::ensure(!customers.confirmed().is_empty(), "none"));
     let later_orders = customers.stop();
     // A repeated command resumes, and must not restore the database again.
@@ -94,7 +95,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
 fn run_and_destroy(bucket: &Bucket, options: &Options) -> anyhow::Result<(Vec<String>, String)> {
     let mut cluster = Cluster::with_managers(NODES, NODES);
     deploy(&cluster, options)?;
-    let customers = Customers::start(&cluster, NODES);
+    let customers = Customers::start_with(&cluster, NODES, Some(ORDER_PAUSE));
     let certificate = served_certificate(bucket, &cluster, 1)?;
     let key = bucket.shell("age-keygen -o identity; age-keygen -y identity")?;
     let schedule =

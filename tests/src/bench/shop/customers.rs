@@ -34,6 +34,11 @@ struct Order {
 
 impl Customers {
     pub fn start(cluster: &Cluster, nodes: u16) -> Self {
+        Self::start_with(cluster, nodes, None)
+    }
+
+    /// With a `pause`, each node's customer waits for the response and then pauses, which cannot overload the machine.
+    pub fn start_with(cluster: &Cluster, nodes: u16, pause: Option<Duration>) -> Self {
         let (shared, mut threads) = (Arc::new(Shared::default()), Vec::new());
         for node in 1..=nodes {
             let (address, cookies) =
@@ -50,8 +55,11 @@ impl Customers {
                 let (order, shared) = (&order, &*shared);
                 thread::scope(|scope| {
                     for number in (0..).take_while(|_| !shared.stop.load(Ordering::Relaxed)) {
-                        scope.spawn(move || order(shared, number));
-                        thread::sleep(ORDER_INTERVAL);
+                        match pause {
+                            Some(_) => order(shared, number),
+                            None => drop(scope.spawn(move || order(shared, number))),
+                        }
+                        thread::sleep(pause.unwrap_or(ORDER_INTERVAL));
                     }
                 });
             }));
