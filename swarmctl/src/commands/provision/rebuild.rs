@@ -16,6 +16,7 @@ use super::host::{DaemonConnection, Host};
 use super::join::{check_arguments, prepare_hosts, request_join, running_daemons};
 use crate::cli::{RebuildArgs, Role};
 use crate::client::Client;
+use crate::commands::overview::backups::writable_binds;
 use crate::commands::recovery::confirm;
 use crate::commands::recovery::source::ClusterBackup;
 use crate::context::{ContextEntry, ContextStore, check_name};
@@ -46,6 +47,7 @@ pub async fn rebuild(args: &RebuildArgs) -> Result<()> {
     let rebuild = join_nodes(&hosts, &daemons, managers, args).await?;
     report::print_nodes(manager, &rebuild).await?;
     let outcomes = volumes::restore_all(manager, &backup, &rebuild).await?;
+    release_pinned_services(manager, &rebuild).await?;
     report::finish(manager, &backup, &rebuild, &outcomes, args).await
 }
 
@@ -157,4 +159,24 @@ async fn join_nodes(
         .into_inner()
         .rebuild
         .ok_or_else(|| Failure::failed("the rebuild was confirmed while this command ran"))
+}
+
+/// Relocates the services that wait for a former node although they keep no data there, e.g. because they read its files.
+async fn release_pinned_services(manager: &Client, rebuild: &v1::Rebuild) -> Result<()> {
+    for service in manager.list_services().await? {
+        let pinned = service.data.iter().filter(|it| rebuild.replacements.contains_key(&it.node_id));
+        let slots: Vec<u32> = pinned.map(|it| it.slot).collect();
+        let has_data =
+            |it: &v1::ServiceSpec| it.volume_mounts().next().is_some() || writable_binds(it).next().is_some();
+        if slots.is_empty() || service.spec.as_ref().is_none_or(has_data) {
+            continue;
+        }
+        let (name, request) =
+            (service.name(), v1::RelocateServiceRequest { service_id: service.id.clone(), slots });
+        match manager.services().relocate(request).await {
+            Ok(_) => eprintln!("warning: service {name} starts without the host files of its former node"),
+            Err(status) => eprintln!("warning: cannot relocate service {name}: {}", status.message()),
+        }
+    }
+    Ok(())
 }
