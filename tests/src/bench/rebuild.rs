@@ -75,7 +75,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     let count_lost = |orders: &[String]| orders.iter().filter(|it| !stored.contains(it.as_str())).count();
     ensure!(count_lost(&later_orders) == 0, "repeating the rebuild lost orders");
     ensure!(bucket.files()? == files, "the bucket changed before the rebuild was confirmed");
-    laptop.ok("cluster confirm-rebuild");
+    laptop.ok("cluster confirm-rebuild -y");
     laptop.fails(&rebuild, 1, "the server is not blank");
 
     let (mut report, lost) = (Report::new(&["REBUILD", "FIGURE", "OF"]), count_lost(&orders));
