@@ -47,12 +47,13 @@ pub enum Feature {
     Autoscaling,
     Certificates,
     Containers,
+    Verification,
 }
 
 #[derive(Debug)]
 pub struct Workload {
     rng: SimRng,
-    weights: [u64; Feature::Containers as usize + 1],
+    weights: [u64; Feature::Verification as usize + 1],
     is_active: bool,
     ticks: u64,
     /// The state format of the hosts that are not in `upgraded_hosts`.
@@ -80,7 +81,11 @@ impl Workload {
     pub fn new(seed: u64) -> Self {
         let mut rng = SimRng::new(seed, RngStream::Workload);
         Self {
-            weights: std::array::from_fn(|_| [0, 0, 1, 2, 6][rng.below(5)]),
+            weights: std::array::from_fn(|feature| match feature == Feature::Verification as usize {
+                // A verification's steps must arrive in order, so one seed in ten sends many of them.
+                true => 12 * u64::from(seed % 10 == 6),
+                false => [0, 0, 1, 2, 6][rng.below(5)],
+            }),
             rng,
             is_active: false,
             ticks: 0,

@@ -121,7 +121,7 @@ commands! {
     AcceptMixedData => drawn!(Restores, |it| it.accept_mixed_data()?),
     SetBackups => drawn!(Backups, |it| SetBackups { volume: it.name("logs"), schedule: it.maybe(|it| Box::new(it.schedule())) }),
     RecordBackup => drawn!(Backups, |it| RecordBackup { volume: it.name("logs"), failure: it.maybe(|it| it.text(8)), inconsistency: None }),
-    VerifyStack => drawn!(Backups, |it| it.verify_stack()),
+    VerifyStack => drawn!(Verification, |it| it.verify_stack()),
     DeployStack => drawn!(Deployments, |it| it.deploy()?),
     RollbackStack => drawn!(Deployments, |it| it.roll_back_stack()),
     RemoveStack => drawn!(Deployments, |it| it.rarely()?.remove_stack()),
