@@ -17,7 +17,7 @@ use tonic::transport::{Channel, Endpoint, Uri};
 
 use super::directory::ClusterDirs;
 
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(15);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const EXIT_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
