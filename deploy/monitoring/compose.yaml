@@ -1,4 +1,4 @@
-# Prometheus with alert rules. docs/monitoring.md lists the settings that the managers need first.
+# Prometheus with alert rules. docs/guides/operate/monitoring.md lists the settings that the managers need first.
 name: monitoring
 
 services:

@@ -2,7 +2,7 @@
 # Runs after dpkg or rpm has installed or upgraded the package. A restart of swarmd keeps the containers running.
 set -e
 if [ -e /usr/local/bin/swarmd ]; then
-  echo "warning: the installation in /usr/local hides this package; see /usr/share/doc/swarmd/docs/install.md" >&2
+  echo "warning: the installation in /usr/local hides this package; see /usr/share/doc/swarmd/docs/start/install.md" >&2
 fi
 # An unattended restart after a library update would lock every manager that uses autolock.
 mkdir -p /etc/needrestart/conf.d

@@ -1,4 +1,4 @@
-//! Tells a dead peer from a slow link (docs/adr/0047).
+//! Tells a dead peer from a slow link (docs/internals/adr/0047).
 //!
 //! HTTP/2 pings make a live peer send something, but on a slow link they wait behind data. A connection therefore fails
 //! when no byte moves, not when a ping is late.

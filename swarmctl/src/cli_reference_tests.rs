@@ -1,4 +1,4 @@
-//! Generates `docs/cli.md` from the command line definition, and checks that the file is up to date.
+//! Generates `docs/reference/cli.md` from the command line definition, and checks that the file is up to date.
 
 use clap::{Arg, Command, CommandFactory};
 use swarm_interface::command_line::commands;
@@ -80,10 +80,13 @@ fn reference() -> String {
 
 #[test]
 fn cli_reference_is_up_to_date() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/cli.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/cli.md");
     if std::env::var_os("RENEW").is_some() {
         std::fs::write(path, reference()).unwrap();
     }
     let is_current = std::fs::read_to_string(path).is_ok_and(|page| page == reference());
-    assert!(is_current, "docs/cli.md is out of date; run RENEW=1 cargo test --workspace cli_reference");
+    assert!(
+        is_current,
+        "docs/reference/cli.md is out of date; run RENEW=1 cargo test --workspace cli_reference"
+    );
 }

@@ -1,7 +1,7 @@
 //! Tracks running probes and their timeouts.
 //!
 //! If the agent or the host is paused, deadlines pass although the probes had no time to run. The agent therefore
-//! checks the clock often while a probe runs, and does not count stalls towards a timeout. See docs/adr/0011.
+//! checks the clock often while a probe runs, and does not count stalls towards a timeout. See docs/internals/adr/0011.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

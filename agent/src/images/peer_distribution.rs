@@ -1,5 +1,5 @@
 //! Peer distribution of images that several nodes need. One node pulls the image from its source. The other nodes
-//! download chunks from that node and from each other while the pull is still running (docs/adr/0026).
+//! download chunks from that node and from each other while the pull is still running (docs/internals/adr/0026).
 //!
 //! Managers report which nodes have chunks and what the chunk hashes are (`tracker`), and nodes exchange the chunks
 //! (`wire`). After any failure, a node falls back to the image's source. Chunks from peers are verified against their

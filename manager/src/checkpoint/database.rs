@@ -1,9 +1,9 @@
 //! One copy of the checkpoint: a sled database. Each commit is an atomic batch, a flush and an `fdatasync`.
 //!
-//! sled's flush does not sync (docs/adr/0002). Values are split into chunks, because sled moves large values into files
-//! that it never syncs. Objects are encrypted with the data key and stored under opaque names. Each object has a
-//! checksum, and the metadata record has a digest of all objects, which detects missing, outdated and extra objects.
-//! Unsynced writes may corrupt sled's file in a power cut, which is why there are two copies (see `super`).
+//! sled's flush does not sync (docs/internals/adr/0002). Values are split into chunks, because sled moves large values
+//! into files that it never syncs. Objects are encrypted with the data key and stored under opaque names. Each object
+//! has a checksum, and the metadata record has a digest of all objects, which detects missing, outdated and extra
+//! objects. Unsynced writes may corrupt sled's file in a power cut, which is why there are two copies (see `super`).
 
 use std::collections::BTreeMap;
 use std::fs::File;

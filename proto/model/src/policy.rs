@@ -1,4 +1,4 @@
-//! Restart and update policies. docs/docker-differences.md lists the defaults that differ from SwarmKit's.
+//! Restart and update policies. docs/reference/docker-differences.md lists the defaults that differ from SwarmKit's.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The image layers of cluster backups. Backups share them, so each is uploaded once (docs/adr/0046).
+//! The image layers of cluster backups. Backups share them, so each is uploaded once (docs/internals/adr/0046).
 //!
 //! ```text
 //! DESTINATION/_images-ID/BACKUP.index     the layer files that the backup needs; not encrypted

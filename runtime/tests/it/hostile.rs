@@ -1,4 +1,5 @@
-//! Tests with images, containers and specs that try to reach the host. `docs/attacks.md` lists the original attacks.
+//! Tests with images, containers and specs that try to reach the host. `docs/internals/attacks.md` lists the original
+//! attacks.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,6 +1,7 @@
 //! Translates a Compose project into cluster objects: services, networks, volumes, secrets and configs.
 //!
-//! Each key of the specification has a rule for its translation. `docs/compose.md` is generated from the same rules.
+//! Each key of the specification has a rule for its translation. `docs/reference/compose.md` is generated from the same
+//! rules.
 
 mod anonymous_volumes;
 mod backups;

@@ -60,7 +60,7 @@ pub fn findings(cluster: &v1::Cluster) -> Vec<v1::Finding> {
         Starting => (Warning, "container traffic to and from this node may be unencrypted"),
         Off | On => (Failed, "encrypted traffic cannot reach this node"),
     };
-    let advice = "fix this problem; encryption setup then resumes automatically; see docs/operating.md, \
+    let advice = "fix this problem; encryption setup then resumes automatically; see docs/guides/operate/operating.md, \
          Encryption";
     let problem = |node: &v1::root_rotation::Waiting| {
         let found = format!("{}: {}; {consequence}", node.hostname, node.reason);

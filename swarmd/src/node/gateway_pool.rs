@@ -1,4 +1,4 @@
-//! Chooses a new cluster's address range for external task traffic, avoiding host networks (docs/adr/0004).
+//! Chooses a new cluster's address range for external task traffic, avoiding host networks (docs/internals/adr/0004).
 
 use std::net::Ipv4Addr;
 

@@ -1,10 +1,10 @@
 # shellcheck shell=bash disable=SC2154
-# Runs docs/first-application.md from step 2, with a private host name, so that the local CA issues the certificate.
+# Runs docs/start/first-application.md from step 2, with a private host name, so that the local CA issues the certificate.
 site() { curl -fsS -m 120 --cacert ca.pem --resolve blog.localhost:443:127.0.0.1 "https://blog.localhost$1" "${@:2}"; }
 has_title() { site / | grep '<title>Kept title'; }
 has_version() { [ "$(inside wordpress sh -c 'printenv VERSION || echo 1')" = "$1" ]; }
 
-follow first-application.md "s/blog.example.com/blog.localhost/; s|/var/backups|$scratch/backups|"
+follow start/first-application.md "s/blog.example.com/blog.localhost/; s|/var/backups|$scratch/backups|"
 swarmctl image tag localhost/applications/wordpress wordpress:6
 swarmctl image tag localhost/applications/mariadb mariadb:11
 block yaml 1 >compose.yaml

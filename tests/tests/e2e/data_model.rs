@@ -1,7 +1,7 @@
 //! Runs seeded random sequences of Compose commands, and checks that a service never silently loses access to its data.
 //!
 //! After each step, the service must see every marker file that was written to the storage of its paths. It then writes
-//! new markers. A rejected step must change nothing. See "Data model test" in `docs/testing.md`.
+//! new markers. A rejected step must change nothing. See "Data model test" in `docs/internals/testing.md`.
 
 mod api;
 mod project;

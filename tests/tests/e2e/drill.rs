@@ -1,4 +1,5 @@
-//! The drill of docs/cluster-backups.md: all machines are destroyed, and backups alone restore a stack on new addresses.
+//! The drill of docs/guides/operate/cluster-backups.md: all machines are destroyed, and backups alone restore a stack
+//! on new addresses.
 
 use std::fs;
 use std::path::Path;

@@ -133,7 +133,7 @@ fn a_new_leader_lets_requests_finish() {
 
 #[test]
 fn the_routes_that_up_prints_for_traefik_labels_serve_the_site() {
-    let guide = include_str!("../../../docs/from-traefik.md");
+    let guide = include_str!("../../../docs/start/from-traefik.md");
     let before = guide.split("```yaml\n").nth(1).unwrap().split("```").next().unwrap();
     let before = before.replace("shop/web", "demo:1\n    stop_signal: KILL").replace("example.com", "test");
     let user = "ann:{SHA}W6ph5Mm5Pz8GgiULbPgzG37mj9g=";

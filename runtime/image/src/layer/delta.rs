@@ -1,5 +1,5 @@
 //! Unpacks a new version of a layer as a delta: a small directory on top of an earlier version, its base
-//! (docs/adr/0028). The cost depends only on the changes, not on the layer's size.
+//! (docs/internals/adr/0028). The cost depends only on the changes, not on the layer's size.
 //!
 //! The base and the delta together must look exactly like the new version. If that is not certain, no delta is created
 //! and the layer is unpacked in full, which also reports any errors in it.

@@ -21,7 +21,7 @@ pub struct KeyRule<T> {
     /// The key's dotted path, e.g. `deploy.replicas`. A `*` matches every entry of a list or mapping.
     pub path: &'static str,
     pub handling: KeyHandling<T>,
-    /// Extra text for `docs/compose.md`.
+    /// Extra text for `docs/reference/compose.md`.
     pub details: &'static str,
 }
 
@@ -29,7 +29,7 @@ const fn new_rule<T>(path: &'static str, handling: KeyHandling<T>) -> KeyRule<T>
     KeyRule { path, handling, details: "" }
 }
 
-/// Adds text for `docs/compose.md` to a rule.
+/// Adds text for `docs/reference/compose.md` to a rule.
 pub const fn with_details<T>(details: &'static str, mut rule: KeyRule<T>) -> KeyRule<T> {
     rule.details = details;
     rule

@@ -1,4 +1,4 @@
-//! Generates `docs/compose.md`, which lists how each key of the Compose specification is handled.
+//! Generates `docs/reference/compose.md`, which lists how each key of the Compose specification is handled.
 
 use std::fmt::Write;
 
@@ -13,20 +13,20 @@ use crate::value_kind::Kind;
 const PAGE_HEADER: &str = "\
 # Compose files
 
-This page lists how `swarmctl up` handles each Compose key. [Deploying Compose files](stacks.md) explains the differences
-from Docker Compose, including [local files](stacks.md#local-files-and-directories),
-[services with one replica](stacks.md#services-with-one-replica) and [rollbacks](stacks.md#failures-and-rollback).
+This page lists how `swarmctl up` handles each Compose key. [Deploying Compose files](../guides/deploy/stacks.md) explains the differences
+from Docker Compose, including [local files](../guides/deploy/stacks.md#local-files-and-directories),
+[services with one replica](../guides/deploy/stacks.md#services-with-one-replica) and [rollbacks](../guides/deploy/stacks.md#failures-and-rollback).
 
 | Support | Meaning |
 | --- | --- |
 | supported | The key works, within any limits given under Details. |
-| approximated | The key has a different effect or is ignored. `swarmctl stack plan` prints a [note](stacks.md#notes). |
+| approximated | The key has a different effect or is ignored. `swarmctl stack plan` prints a [note](../guides/deploy/stacks.md#notes). |
 | rejected | The key causes an error that gives the line number and a fix. |
 
 A row also covers nested keys that have no row of their own. `*` means every entry of a list or mapping.
 
 Extension keys (`x-…`) are ignored, except for `x-swarm`. Under a volume and at the top level, it holds a
-[backup schedule](stack-backups.md). Under a service, it holds options that Compose has no key for:
+[backup schedule](../guides/operate/stack-backups.md). Under a service, it holds options that Compose has no key for:
 
 ```yaml
 x-swarm:
@@ -200,14 +200,14 @@ mod tests {
 
     #[test]
     fn the_reference_page_is_up_to_date() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/compose.md");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/compose.md");
         if std::env::var_os("RENEW").is_some() {
             std::fs::write(path, reference_page()).unwrap();
         }
         let written = std::fs::read_to_string(path).unwrap_or_default();
         assert!(
             written == reference_page(),
-            "docs/compose.md is older than the code: RENEW=1 cargo test -p swarm-compose reference"
+            "docs/reference/compose.md is older than the code: RENEW=1 cargo test -p swarm-compose reference"
         );
     }
 }

@@ -397,7 +397,7 @@ fn apply_security_opt(it: &mut ServiceDraft, node: &Node) -> Result<(), Error> {
             (it.container().new_privileges, it.container().no_new_privileges) = (true, false)
         }
         "seccomp=unconfined" => it.container().seccomp_unconfined = true,
-        // Accepted without action: options like SYS_ADMIN, which need these, disable AppArmor (docs/hosts.md).
+        // Accepted without action: options like SYS_ADMIN, which need these, disable AppArmor (docs/reference/hosts.md).
         "apparmor=unconfined" | "label=disable" | "systempaths=unconfined" => {}
         other => {
             let advice = "supported options: no-new-privileges, seccomp=unconfined";

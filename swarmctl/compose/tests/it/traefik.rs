@@ -9,7 +9,7 @@ use swarm_compose::{LoadOptions, open};
 use crate::cases::{MemoryFiles, request};
 use crate::route_rules::{load, translate};
 
-const GUIDE: &str = include_str!("../../../../docs/from-traefik.md");
+const GUIDE: &str = include_str!("../../../../docs/start/from-traefik.md");
 
 /// Translates a file, and checks that the printed text is an override file with the same routes.
 fn round_trip(text: &str) -> Translation {

@@ -138,7 +138,7 @@ impl Report {
     fn add_unreachable(&mut self, host: &str, entry: &v1::Unreached, other: &str) {
         if entry.network.is_empty() {
             let advice = "allow the cluster's UDP data path port between these nodes in both directions; see \
-                 docs/install.md, Firewalls";
+                 docs/start/install.md, Firewalls";
             return self.add(
                 host,
                 (Tunnel, "tunnel"),

@@ -219,8 +219,8 @@ pub(super) async fn request_join(
 /// Explains a failed init or join.
 fn node_failure(host: &Host, error: tonic::Status) -> Failure {
     let hint = if legacy::reached_no_manager(&error) {
-        "open the cluster's ports in the security group, ufw or firewalld (\"Firewalls\" in docs/install.md), and run \
-         this command again; every host must reach the managers at their own addresses"
+        "open the cluster's ports in the security group, ufw or firewalld (\"Firewalls\" in docs/start/install.md), \
+         and run this command again; every host must reach the managers at their own addresses"
     } else if legacy::has_foreign_address(&error) {
         "omit --advertise-addr or pass an interface name; a cloud server's public address is usually behind NAT"
     } else {

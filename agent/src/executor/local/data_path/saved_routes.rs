@@ -1,4 +1,5 @@
-//! Saves the route table, so that the node serves it after a reboot while no manager responds (docs/adr/0048).
+//! Saves the route table, so that the node serves it after a reboot while no manager responds
+//! (docs/internals/adr/0048).
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};

@@ -2,7 +2,7 @@
 //!
 //! An unresponsive agent may hang, restart or be cut off while its host is up and its containers serve. Only a host
 //! that responds to no prober is lost. If half of the hosts fail, a switch or this manager is more likely cut off.
-//! Without any one of these rules, a healthy task would be replaced in some case: see docs/adr/0011.
+//! Without any one of these rules, a healthy task would be replaced in some case: see docs/internals/adr/0011.
 
 use std::time::Duration;
 
