@@ -65,9 +65,22 @@ jobs:
           name: macos
           path: swarmctl-macos.tar.gz
 
+  manual:
+    needs: version
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@v4
+      # tools/manual installs mdBook with the runner's conda.
+      - run: echo "$CONDA/condabin" >>"$GITHUB_PATH"
+      - run: tools/manual
+      - uses: actions/upload-pages-artifact@v3
+        with:
+          path: target/manual/site
+
   draft:
     if: github.ref_type == 'tag'
-    needs: [audit, linux, macos]
+    needs: [audit, linux, macos, manual]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:
@@ -94,3 +107,17 @@ jobs:
         env:
           GH_TOKEN: ${{ github.token }}
           GH_REPO: ${{ github.repository }}
+
+  publish-manual:
+    needs: draft
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    permissions:
+      pages: write
+      id-token: write
+    environment:
+      name: github-pages
+      url: ${{ steps.deployment.outputs.page_url }}
+    steps:
+      - id: deployment
+        uses: actions/deploy-pages@v4
