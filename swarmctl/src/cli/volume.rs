@@ -92,7 +92,7 @@ pub enum VolumeCommand {
     },
     /// Back up a volume now, and on a schedule with --every
     ///
-    /// Programs keep writing during the backup. For a database, use --pre-backup to write a consistent dump into the volume first.
+    /// Tasks are paused briefly, and the backup shows the volume at one instant, so a database needs no dump.
     #[command(after_help = BACKUP_EXAMPLES)]
     Backup(BackupArgs),
     /// List the backups of a volume, or all volumes that have a backup schedule
@@ -300,7 +300,7 @@ pub struct S3Args {
 
 #[derive(Debug, Args)]
 pub struct PruneArgs {
-    /// Remove unused named volumes and their data; without this flag volume prune removes nothing, because anonymous volumes are deleted with their tasks; network prune ignores this flag
+    /// Remove unused named volumes and their data; without this flag volume prune removes nothing, because every volume that outlives its task counts as named; network prune ignores this flag
     #[arg(short, long)]
     pub all: bool,
     /// Only volumes or networks with this label, e.g. label=KEY or label=KEY=VALUE
