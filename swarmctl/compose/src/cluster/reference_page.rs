@@ -14,13 +14,13 @@ const PAGE_HEADER: &str = "\
 # Compose files
 
 This page lists how `swarmctl up` handles each Compose key. [Deploying Compose files](../guides/deploy/stacks.md) explains the differences
-from Docker Compose, including [local files](../guides/deploy/stacks.md#local-files-and-directories),
+from Docker Compose, including [local files](project-files.md#local-files-and-directories),
 [services with one replica](../guides/deploy/stacks.md#services-with-one-replica) and [rollbacks](../guides/deploy/stacks.md#failures-and-rollback).
 
 | Support | Meaning |
 | --- | --- |
 | supported | The key works, within any limits given under Details. |
-| approximated | The key has a different effect or is ignored. `swarmctl stack plan` prints a [note](../guides/deploy/stacks.md#notes). |
+| approximated | The key has a different effect or is ignored. `swarmctl stack plan` prints a [note](deployment-rules.md#notes). |
 | rejected | The key causes an error that gives the line number and a fix. |
 
 A row also covers nested keys that have no row of their own. `*` means every entry of a list or mapping.
