@@ -36,7 +36,6 @@ def parse_options():
     add("--jobs", type=int, default=2, help="number of cases that run in parallel (default: 2)")
     add("--bin", type=Path, default=TARGET / "debug", help="directory of swarmd and swarmctl (default: target/debug)")
     add("--nodes", type=int, default=3, help="number of nodes in the test cluster (default: 3)")
-    add("--existing-cluster", action="store_true", help="use the cluster that SWARM_HOST or SWARMCTL_CONTEXT selects")
     add("--cache", type=Path, default=TARGET / "differential", help="directory of Docker's cached answers")
     add("--refresh", action="store_true", help="discard the cached answers for the seeds first")
     add = parser.add_mutually_exclusive_group().add_argument
@@ -86,8 +85,6 @@ class Test:
             self.docker = stack.enter_context(dockerd.start(directory / "docker", compose, archives))
         if options.check_docker:
             self.tested = self.docker
-        elif options.existing_cluster:
-            self.tested = cluster.connect(directory / "swarm", options.bin, archives)
         elif not (options.record or options.fill_cache):
             self.tested = stack.enter_context(cluster.start(directory / "swarm", options.bin, archives, options.nodes))
 

@@ -4,11 +4,17 @@ import contextlib
 import os
 import subprocess
 
-from . import processes
+from . import name_server, processes
 from .runner import Side
 
 STOP_TIMEOUT_SECONDS = 90
-SELECTION_VARIABLES = ("SWARM_HOST", "SWARMCTL_CONTEXT")
+START_SCRIPT = f"""
+set -e
+{name_server.START_SCRIPT}
+echo nameserver {name_server.ADDRESS} >"$HOME/resolv.conf"
+mount --bind "$HOME/resolv.conf" /etc/resolv.conf
+exec "$@"
+"""
 
 
 @contextlib.contextmanager
@@ -18,7 +24,7 @@ def start(directory, programs, archives, nodes):
     name, log = f"d{os.getpid()}", directory / "log"
     environment = {"PATH": os.environ["PATH"], "HOME": str(directory), "SWARMCTL_CONTEXT": name}
     swarmd, swarmctl = _program(programs, "swarmd"), _program(programs, "swarmctl")
-    namespace = ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
+    namespace = ["unshare", "--net", "--mount", "sh", "-c", START_SCRIPT, "sh"]
     daemon = processes.start_daemon([*namespace, swarmd, "dev", f"--name={name}", f"--nodes={nodes}"], environment, log)
 
     def has_all_nodes():
@@ -34,19 +40,6 @@ def start(directory, programs, archives, nodes):
         except subprocess.TimeoutExpired:
             daemon.kill()
             raise processes.SetupError(f"timed out stopping the cluster; swarmd dev --name {name} cleans up") from None
-
-
-def connect(directory, programs, archives):
-    """Uses the cluster that swarmctl's environment variables select."""
-    if not any(os.environ.get(name) for name in SELECTION_VARIABLES):
-        raise processes.SetupError(f"--existing-cluster requires {' or '.join(SELECTION_VARIABLES)}")
-    directory.mkdir()
-    environment = {
-        name: value
-        for name, value in os.environ.items()
-        if name in ("PATH", "HOME", "XDG_CONFIG_HOME") or name.startswith("SWARM")
-    }
-    return _side(directory, _program(programs, "swarmctl"), archives, environment)
 
 
 def _side(directory, swarmctl, archives, environment):

@@ -1,5 +1,6 @@
-"""The intended differences from Compose. Each entry also belongs in docs/docker-differences.md."""
+"""The intended differences from Compose. Each entry also belongs in docs/reference/compose-commands.md."""
 
+import re
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -8,6 +9,8 @@ from .comparison import Difference
 
 MAX_DECLARATIONS = 8
 DATA_RULE_ERRORS = ("would get an empty anonymous volume", "would share the anonymous volume")
+# Compose cannot give an inline config to a container whose `user` is a name.
+COMPOSE_LIMITS = ("strconv.Atoi: parsing",)
 
 
 @dataclass(frozen=True)
@@ -19,8 +22,50 @@ class Declaration:
     ends_case: bool = False
 
 
-def _has_one_virtual_address(difference):
-    return difference.field == "names" and (difference.docker, difference.ours) == ("several", "one")
+def _names_of(name, service):
+    aliases = [alias for network in service.get("networks", {}).values() for alias in network.get("aliases", [])]
+    return {name, service.get("hostname"), service.get("container_name"), *aliases}
+
+
+def _resolves_to_virtual_address(difference):
+    """Docker has one address for each running container. A service's names resolve here while the service exists."""
+    if difference.field != "names" or difference.ours != "one":
+        return False
+    if difference.docker == "several":
+        return True
+    name, containers = difference.path[3], difference.docker_answer["containers"]
+    running = {it["service"] for key, it in containers.items() if it["state"] == "running" and "-run-" not in key}
+    if name.startswith("PROJECT-once"):
+        return containers.get(name, {}).get("state") == "exited"
+    for owner, service in difference.case.service_versions():
+        if name in _names_of(owner, service) and owner not in running:
+            return True
+        if name == f"PROJECT-{owner}-1" and "container_name" in service:
+            return True
+    return False
+
+
+def _kept_host_name(difference):
+    steps = [re.fullmatch(r"GENERATED in step (\d+)", str(value)) for value in (difference.docker, difference.ours)]
+    return difference.field == "hostname" and all(steps) and int(steps[1][1]) < int(steps[0][1])
+
+
+def _scaled_without_recreation(difference):
+    """Compose recreates a container when its service gets its first `deploy` key."""
+    versions = [service for name, service in difference.case.service_versions() if name == difference.service]
+    return (
+        difference.field == "files_since_step"
+        and difference.docker == str(difference.index + 1)
+        and {"deploy" in service for service in versions} == {True, False}
+    )
+
+
+def _accepted_what_compose_cannot_do(difference):
+    return (
+        difference.path == ("exit_code",)
+        and (difference.docker, difference.ours) == (1, 0)
+        and any(text in line for text in COMPOSE_LIMITS for line in difference.docker_answer["stderr"])
+    )
 
 
 def _kept_anonymous_volume(difference):
@@ -47,8 +92,25 @@ def _refused_to_drop_anonymous_volume(difference):
 DECLARATIONS = [
     Declaration(
         "virtual IP",
-        "The name of a service with several replicas resolves to one address, because clients cache DNS answers.",
-        _has_one_virtual_address,
+        "A service's names resolve to one address, also while it is stopped, because clients cache DNS answers.",
+        _resolves_to_virtual_address,
+    ),
+    Declaration(
+        "host name",
+        "A recreated container keeps its generated host name, because applications name their data after it.",
+        _kept_host_name,
+    ),
+    Declaration(
+        "scaling recreates nothing",
+        "A change of only the replica count keeps the containers, so that it interrupts no request.",
+        _scaled_without_recreation,
+        ends_case=True,
+    ),
+    Declaration(
+        "limits of Compose",
+        "A command that fails only because of how Compose is implemented succeeds.",
+        _accepted_what_compose_cannot_do,
+        ends_case=True,
     ),
     Declaration(
         "anonymous volumes survive down",

@@ -6,9 +6,7 @@ with the namespaces.
 
 import contextlib
 import os
-import shlex
 import shutil
-import sys
 import time
 from pathlib import Path
 
@@ -17,14 +15,11 @@ from .runner import Side
 
 CGROUP_ROOT = Path("/sys/fs/cgroup")
 STOP_TIMEOUT_SECONDS = 30
-NAME_SERVER_ADDRESS = "10.127.0.53"
 # The shell is PID 1, and reaps the shims.
 START_SCRIPT = f"""
 set -e
 mount -t tmpfs tmpfs /run
-ip link set lo up
-ip address add {NAME_SERVER_ADDRESS}/32 dev lo
-{shlex.join([sys.executable, name_server.__file__, NAME_SERVER_ADDRESS])} &
+{name_server.START_SCRIPT}
 dockerd "$@" &
 wait $!
 """
@@ -56,7 +51,7 @@ def start(directory, compose, archives):
         "--exec-opt=native.cgroupdriver=cgroupfs",
         "--data-root=/run/docker-data",
         "--default-address-pool=base=10.128.0.0/12,size=24",
-        f"--dns={NAME_SERVER_ADDRESS}",
+        f"--dns={name_server.ADDRESS}",
         "--dns-search=.",
         # No case sends traffic between networks, and the firewall rules are slow to change.
         "--iptables=false",

@@ -1,21 +1,29 @@
-"""A program that answers every DNS query at the given address with NXDOMAIN.
+"""A program that answers every DNS query with NXDOMAIN.
 
-Docker 20.10 sends no response if its upstream server is unreachable, so each lookup of an unknown name would time out.
+Neither side has a route to a real server, so each lookup of an unknown name would time out.
 """
 
+import shlex
 import socket
 import sys
 
 RESPONSE_FLAGS = b"\x81\x83"
+ADDRESS = "10.127.0.53"
+# Starts the server in a new network namespace. It ends with the process that runs these lines.
+START_SCRIPT = f"""
+ip link set lo up
+ip address add {ADDRESS}/32 dev lo
+setpriv --pdeathsig KILL {shlex.join([sys.executable, __file__])} &
+"""
 
 
-def serve(address):
+def serve():
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as server:
-        server.bind((address, 53))
+        server.bind((ADDRESS, 53))
         while True:
             query, client = server.recvfrom(512)
             server.sendto(query[:2] + RESPONSE_FLAGS + query[4:], client)
 
 
 if __name__ == "__main__":
-    serve(sys.argv[1])
+    serve()
