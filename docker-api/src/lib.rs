@@ -30,5 +30,6 @@ pub mod to_docker;
 mod watch;
 
 pub use cluster::Cluster;
+pub use container::{ContainerState, summarize};
 pub use node_prune::{NodePruneError, prune_nodes};
 pub use server::Server;

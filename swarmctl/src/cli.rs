@@ -5,6 +5,9 @@ mod build;
 mod cluster;
 mod cluster_backup;
 mod compose;
+mod compose_reports;
+mod compose_run;
+mod compose_syntax;
 mod compose_timeouts;
 mod container;
 mod docker;
@@ -12,6 +15,7 @@ mod events;
 mod exec;
 mod file;
 mod image;
+pub mod invocation;
 mod late_host;
 mod network;
 mod node;
@@ -28,12 +32,14 @@ mod service;
 mod stack;
 mod token;
 mod ui;
+mod up;
 mod volume;
 
 use std::ffi::OsString;
 
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 
+use crate::compose_mode::ComposeMode;
 use crate::output::Format;
 use crate::parse;
 use crate::selection_variables::{CONTEXT_ENV_VAR, HOST_ENV_VAR};
@@ -45,9 +51,15 @@ pub use cluster::{
 };
 pub use cluster_backup::{BackupAccessArgs, BackupPlaceArgs, ClusterBackupArgs};
 pub use compose::{
-    ComposeArgs, ComposeBuildArgs, ComposeCommand, ComposeCopyArgs, ComposeImagesArgs, ComposeLsArgs,
-    ComposePortArgs, ComposePullArgs, ComposeRestartArgs, ComposeRmArgs, ComposeRunArgs, PullPolicy,
+    ComposeArgs, ComposeBuildArgs, ComposeCommand, ComposeCopyArgs, ComposeGlobalArgs, ComposeImagesArgs,
+    ComposeLsArgs, ComposePortArgs, ComposePullArgs, ComposePushArgs, ComposeRestartArgs, ComposeRmArgs,
+    PullPolicy,
 };
+pub use compose_reports::{
+    ComposeEventsArgs, ComposeExportArgs, ComposeLogsArgs, ComposePsArgs, ComposeStatsArgs,
+    ComposeVersionArgs, ContainerStatus,
+};
+pub use compose_run::ComposeRunArgs;
 pub use container::{
     ContainerCommand, DfArgs, InspectArgs, KillArgs, ObjectKind, PsArgs, RestartArgs, ServicesArgs, StopArgs,
     StopTimeout, SystemCommand,
@@ -71,12 +83,12 @@ pub use route_group::RouteGroup;
 pub use run::RunArgs;
 pub use service::{LogDisplayArgs, LogSource, LogsArgs, RelocateArgs, ServiceCommand, TaskCommand, WaitArgs};
 pub use stack::{
-    ConfigArgs, ConfigSectionArgs, DeployArgs, DownArgs, ForegroundArgs, ImageArgs, ModelFormat, ProjectArgs,
-    Pull, SecretCommandArgs, StackCommand, StackRestoreArgs, StackSpecArgs, StackVerifyArgs, UpArgs,
-    UpOptions,
+    ConfigArgs, ConfigSectionArgs, DeployArgs, ImageArgs, ModelFormat, ProjectArgs, Pull, SecretCommandArgs,
+    StackCommand, StackRestoreArgs, StackSpecArgs, StackVerifyArgs,
 };
 pub use token::{CreateTokenArgs, OperatorTokenArgs, SetScopeArgs, TokenCommand};
 pub use ui::UiArgs;
+pub use up::{CreateArgs, DownArgs, ForegroundArgs, RemovedImages, ScaleArgs, UpArgs, UpOptions};
 pub use volume::{
     BackupArgs, PruneArgs, S3Args, TrashArgs, TrashSelection, UndoArgs, VolumeCommand, VolumeRestoreArgs,
 };
@@ -102,18 +114,28 @@ impl Cli {
         Self::command().mut_subcommands(late_host::add_host_flag)
     }
 
-    /// Parses `arguments` with [`Self::definition`]. The first argument is the program's name.
+    /// Parses `arguments` in native mode. The first argument is the program's name.
+    #[cfg(test)]
     pub fn read(arguments: impl IntoIterator<Item = OsString>) -> Result<Self, clap::Error> {
-        let arguments: Vec<OsString> = arguments.into_iter().collect();
-        let translated = compose_timeouts::translate(&arguments).and_then(|it| Self::parse_verbatim(it).ok());
-        let complete = |cli: Self| Some(Self { command: compose_timeouts::complete(cli.command)?, ..cli });
-        translated.and_then(complete).map_or_else(|| Self::parse_verbatim(arguments), Ok)
+        Self::read_in_mode(arguments, ComposeMode::Native)
     }
 
-    fn parse_verbatim(arguments: Vec<OsString>) -> Result<Self, clap::Error> {
-        let mut definition = Self::definition();
+    /// Parses `arguments` with [`Self::definition`]. The first argument is the program's name.
+    pub fn read_in_mode(
+        arguments: impl IntoIterator<Item = OsString>,
+        mode: ComposeMode,
+    ) -> Result<Self, clap::Error> {
+        let mut definition = compose_syntax::adapt_definition(Self::definition(), mode);
+        let arguments = compose_syntax::expand_booleans(&definition, arguments.into_iter().collect());
+        let mut parse = |arguments| Self::parse_verbatim(&mut definition, arguments);
+        let translated = compose_timeouts::translate(&arguments).and_then(|it| parse(it).ok());
+        let complete = |cli: Self| Some(Self { command: compose_timeouts::complete(cli.command)?, ..cli });
+        translated.and_then(complete).map_or_else(|| parse(arguments), Ok)
+    }
+
+    fn parse_verbatim(definition: &mut clap::Command, arguments: Vec<OsString>) -> Result<Self, clap::Error> {
         let matches = definition.try_get_matches_from_mut(arguments)?;
-        let cli = Self::from_arg_matches(&matches).map_err(|error| error.format(&mut definition))?;
+        let cli = Self::from_arg_matches(&matches).map_err(|error| error.format(definition))?;
         Ok(Self { host: late_host::last_host_value(&matches).or(cli.host), ..cli })
     }
 }

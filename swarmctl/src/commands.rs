@@ -55,8 +55,8 @@ use swarm_proto::v1;
 
 use crate::certificate_renewal::Renewal;
 use crate::cli::{
-    Cli, ClusterCommand, Command, ContainerCommand, ImageCommand, KillArgs, ListArgs, ProjectArgs,
-    RestartArgs, RouteGroup, StackCommand, StopArgs, SystemCommand, TopArgs,
+    Cli, ClusterCommand, Command, ComposeCommand, ContainerCommand, ImageCommand, KillArgs, ListArgs,
+    ProjectArgs, RestartArgs, RouteGroup, StackCommand, StopArgs, SystemCommand, TopArgs,
 };
 use crate::client::Client;
 use crate::context::{LOCAL_SOCKET, RemoteContext, SelectedCluster, Target, resolve_target};
@@ -67,9 +67,14 @@ use crate::output::{Format, Row, print};
 use crate::services::{control, stop_timeout};
 use crate::ssh::tunnel;
 
-/// Runs the command. An error holds the message for the operator and the exit code.
-pub async fn run(cli: Cli) -> Result<ExitCode> {
-    let mut cli = Cli { command: cli.command.canonical(), ..cli };
+/// Runs a canonical command. An error holds the message for the operator and the exit code.
+pub async fn run(mut cli: Cli) -> Result<ExitCode> {
+    if let Command::Compose(args) = &cli.command
+        && let ComposeCommand::Version(version) = &args.command
+    {
+        compose::print_version(version);
+        return Ok(ExitCode::SUCCESS);
+    }
     if let Command::Completion { shell } = cli.command {
         let mut script = Vec::new();
         clap_complete::generate(shell, &mut Cli::command(), "swarmctl", &mut script);
@@ -148,8 +153,8 @@ async fn dispatch(client: &Client, mut command: Command, place: &SelectedCluster
         Command::Explain(args) => overview::explain(client, &args).await?,
         Command::Capacity(args) => capacity::run(client, args).await?,
         Command::Node(command) => node::run(client, command).await?,
-        Command::Up(args) => return stack::up(client, *args).await,
-        Command::Down(args) => stack::down(client, args).await?,
+        Command::Up(args) => return compose::up::run(client, *args).await,
+        Command::Down(args) => compose::down::run(client, args).await?,
         Command::Stack(command) => return stack::run(client, *command).await,
         Command::Service(command) => service::run(client, *command).await?,
         Command::Task(command) => task::run(client, command).await?,

@@ -19,6 +19,7 @@ pub mod preview;
 pub mod progress;
 pub mod project;
 pub mod pulled_images;
+mod recreation;
 pub mod refresh;
 mod request;
 pub mod run_mounts;

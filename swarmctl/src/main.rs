@@ -11,7 +11,9 @@ mod certificate_renewal;
 mod cli;
 mod client;
 mod commands;
+mod compose_mode;
 mod config_directory;
+mod containers;
 mod context;
 mod deploy;
 mod detach_keys;
@@ -52,13 +54,33 @@ use std::process::ExitCode;
 use clap::error::{ContextKind, ContextValue};
 use swarm_model::terminal_text::is_terminal_control;
 
+use cli::invocation::{self, Invocation};
+use compose_mode::ComposeMode;
 use docker_hints::{command_hint, flag_hint};
 
 fn main() -> ExitCode {
-    let cli = match cli::Cli::read(std::env::args_os()) {
-        Ok(cli) => cli,
-        Err(error) => return report_usage_error(&error),
+    let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
+    let (arguments, mode) = match Invocation::read(std::env::args_os().collect(), variable) {
+        Ok(Invocation::Command(arguments, mode)) => (arguments, mode),
+        Ok(Invocation::PluginMetadata) => {
+            println!("{}", invocation::plugin_metadata());
+            return ExitCode::SUCCESS;
+        }
+        Err(failure) => return report_failure(&failure),
     };
+    let is_compose = arguments.iter().take(4).any(|word| word == "compose");
+    let mut cli = match cli::Cli::read_in_mode(arguments, mode) {
+        Ok(cli) => cli::Cli { command: cli.command.canonical(), ..cli },
+        Err(error) => {
+            let code = report_usage_error(&error);
+            return if mode.is_exact() && is_compose && error.use_stderr() {
+                ExitCode::FAILURE
+            } else {
+                code
+            };
+        }
+    };
+    let mode = cli.command.set_compose_mode(mode);
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
@@ -70,8 +92,16 @@ fn main() -> ExitCode {
     runtime.shutdown_background();
     match result {
         Ok(code) => code,
-        Err(failure) => report_failure(&failure),
+        Err(failure) => report_failure(&with_exit_code_of(mode, failure)),
     }
+}
+
+/// Compose exits with 1 after any error of its own.
+fn with_exit_code_of(mode: ComposeMode, mut failure: failure::Failure) -> failure::Failure {
+    if mode.is_exact() && !failure.is_broken_pipe() {
+        failure.code = failure::FailureCode::Failed;
+    }
+    failure
 }
 
 fn report_failure(failure: &failure::Failure) -> ExitCode {

@@ -148,10 +148,19 @@ fn render_template(rows: &[Row], text: &str, table: bool) -> Result<String> {
     // A control character in the template itself is the operator's own, e.g. for a colour.
     let escaped =
         |line: String| escape_where(&line, |c| is_terminal_control(c) && !text.contains(c)).into_owned();
-    let lines = rows.iter().map(|row| template::expand(&template, &row.json()).map(escaped));
+    let expand = |mut object: Value, labels: &BTreeMap<String, String>| {
+        if text.contains(template::LABEL_METHOD) {
+            // A missing label is empty, as in Docker.
+            let named = text.split(template::LABEL_METHOD).skip(1).filter_map(|rest| rest.split('"').next());
+            let value = |name: &str| (name.to_owned(), labels.get(name).cloned().unwrap_or_default().into());
+            object[template::LABELS_FIELD] = Value::Object(named.map(value).collect());
+        }
+        template::expand(&template, &object)
+    };
+    let lines = rows.iter().map(|row| expand(row.json(), &row.labels).map(escaped));
     let mut lines = lines.collect::<Result<Vec<String>>>()?;
     if table && let Some(row) = rows.first() {
-        lines.insert(0, template::expand(&template, &row.headers())?);
+        lines.insert(0, expand(row.headers(), &BTreeMap::new())?);
         let cells = |line: String| line.split('\t').map(str::to_owned).collect();
         return Ok(align_columns(&lines.into_iter().map(cells).collect::<Vec<_>>()));
     }
@@ -275,7 +284,12 @@ mod tests {
 
     #[test]
     fn templates_print_one_line_per_row_and_table_templates_add_headers() {
-        let row = |name: &str| Row::default().column("NAME", "Name", name).field("Replicas", 3);
+        let row = |name: &str| {
+            Row::default()
+                .column("NAME", "Name", name)
+                .field("Replicas", 3)
+                .labels(&[("tier".to_owned(), name.to_owned())].into())
+        };
         let rows = [row("web"), row("database")];
         let filled = |source: &str| match source.parse() {
             Ok(Format::Template { source, table }) => {
@@ -288,6 +302,7 @@ mod tests {
             filled("table {{.Name}}\\t{{.Replicas}}"),
             "NAME       REPLICAS\nweb        3\ndatabase   3\n"
         );
+        assert_eq!(filled(r#"{{.Label "tier"}}{{.Label "other"}}"#), "web\ndatabase\n");
         assert!(filled("plain").contains("invalid format"));
     }
 

@@ -5,6 +5,7 @@
 
 use std::fmt::Arguments;
 use std::io::{ErrorKind, Write};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use swarm_model::terminal_text::{escape, escape_line};
 
@@ -15,8 +16,8 @@ macro_rules! print {
 }
 
 macro_rules! println {
-    () => { $crate::stdio::write(std::io::stdout(), format_args!("\n")) };
-    ($($text:tt)*) => { $crate::stdio::write(std::io::stdout(), format_args!("{}\n", format_args!($($text)*))) };
+    () => { $crate::stdio::write_line(format_args!("")) };
+    ($($text:tt)*) => { $crate::stdio::write_line(format_args!($($text)*)) };
 }
 
 macro_rules! eprint {
@@ -26,6 +27,20 @@ macro_rules! eprint {
 macro_rules! eprintln {
     () => { $crate::stdio::write(std::io::stderr(), format_args!("\n")) };
     ($($text:tt)*) => { $crate::stdio::write(std::io::stderr(), format_args!("{}\n", format_args!($($text)*))) };
+}
+
+static PRINTS_TO_STDERR: AtomicBool = AtomicBool::new(false);
+
+/// Makes `println!` write to stderr from now on. Compose prints nothing to stdout when it changes containers.
+pub fn print_results_to_stderr() {
+    PRINTS_TO_STDERR.store(true, Ordering::Relaxed);
+}
+
+pub fn write_line(text: Arguments<'_>) {
+    if PRINTS_TO_STDERR.load(Ordering::Relaxed) {
+        return write(std::io::stderr(), format_args!("{text}\n"));
+    }
+    write(std::io::stdout(), format_args!("{text}\n"));
 }
 
 pub fn write(to: impl Write, text: Arguments<'_>) {

@@ -52,6 +52,14 @@ fields! {
     preview, set_preview: Option<&String> = "swarm.preview";
     /// The image that `compose pull` found for the next deployment.
     pulled_image, set_pulled_image: Option<PulledImage<'_>> = "swarm.pulled";
+    /// The `container_name` of a Compose service that was deployed in exact mode.
+    container_name, set_container_name: Option<&String> = "swarm.container-name";
+    /// The comma-separated dependencies with `restart: true`. In exact mode, the client restarts the service with them.
+    restarts_with, set_restarts_with: Option<&String> = "swarm.restarts-with";
+
+    // Images.
+    /// The names of the arguments with which `compose build` overrode the files. `up` does not rebuild such an image.
+    build_arguments, set_build_arguments: Option<&String> = "swarm.build-arguments";
 
     // Volumes.
     /// The service for whose anonymous volume, or whose image's `VOLUME`, `up` created the volume.

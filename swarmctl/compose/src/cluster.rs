@@ -7,6 +7,7 @@ mod anonymous_volumes;
 mod backups;
 mod build;
 mod draft;
+mod exact_mode;
 #[cfg(test)]
 mod interface_tests;
 mod key_support;
@@ -30,6 +31,7 @@ mod x_swarm;
 
 pub use build::Build;
 pub use local_files::is_upload_name;
+pub use pre_start::owner as pre_start_owner;
 pub use preview::short_image_name;
 pub use reference_page::reference_page;
 pub use storage::stated_storage;
@@ -72,6 +74,8 @@ pub struct Stack {
     pub project: swarm_model::ProjectRecord,
     /// The result of [`stated_storage`].
     pub stated_storage: BTreeMap<String, swarm_model::PathStorage>,
+    /// By full service name, the task with the defaults for several replicas if the service has one, and the reverse.
+    pub tasks_at_other_count: BTreeMap<String, swarm_model::TaskSpec>,
 }
 
 #[derive(Debug, Clone)]

@@ -8,6 +8,12 @@ use crate::interpolate::{Interpolator, Variables};
 use crate::text_file::INVALID_UTF8_MARKER;
 use crate::yaml_node::SourcePosition;
 
+/// Returns the variables of one file. A name without a value is resolved with `lookup`.
+pub fn parse(file: &str, text: &str, lookup: &dyn Fn(&str) -> Option<String>) -> Result<Variables, Error> {
+    let mut variables = Variables::new();
+    read(file, text, lookup, &ParseBudget::default(), &mut variables).map(|()| variables)
+}
+
 /// Adds the file's variables to `variables`. A name without a value is resolved with `lookup`. A reference in a value
 /// uses `lookup` first, then the variables read so far.
 pub fn read(

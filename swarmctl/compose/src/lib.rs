@@ -45,6 +45,7 @@ pub mod traefik;
 use swarm_model::units;
 
 pub use budget::MAX_FILE_BYTES;
+pub use dotenv::parse as parse_env_file;
 pub use error::Error;
 pub use interpolate::Variables;
 pub use preview::{Preview, PreviewOptions};

@@ -1,24 +1,27 @@
 //! Maps Docker's spellings of a command to the command that implements it.
 
 use super::{
-    Command, ComposeArgs, ComposeCommand, ContainerCommand, ImageCommand, LogsArgs, ProjectArgs,
-    RegistryCommand, ServiceCommand, StackCommand,
+    Command, ComposeArgs, ComposeCommand, ComposeGlobalArgs, ComposeLogsArgs, ContainerCommand, ImageCommand,
+    LogsArgs, ProjectArgs, RegistryCommand, ServiceCommand, StackCommand, UpArgs,
 };
+use crate::compose_mode::ComposeMode;
 
 impl Command {
     /// Returns the command that `self` is an alias of, or `self`.
     pub fn canonical(self) -> Self {
         match self {
-            Self::Ps(ps) | Self::Container(ContainerCommand::Ls(ps)) if ps.preview.is_some() => in_preview(
-                ps.preview.clone(),
-                ComposeCommand::Ps { services: Vec::new(), names_only: false, ps },
-            ),
+            Self::Ps(ps) | Self::Container(ContainerCommand::Ls(ps)) if ps.preview.is_some() => {
+                in_preview(ps.preview.clone(), ComposeCommand::Ps(ps.into()))
+            }
             Self::Ps(args) => Self::Container(ContainerCommand::Ls(args)),
             Self::Logs(args) => Self::Service(Box::new(ServiceCommand::Logs(args))).canonical(),
             Self::Service(command) => match *command {
                 ServiceCommand::Logs(LogsArgs { target, preview: preview @ Some(_), lines }) => {
                     let services = Some(target).into_iter().filter(|name| !name.is_empty()).collect();
-                    in_preview(preview, ComposeCommand::Logs { services, lines, _no_color: false })
+                    in_preview(
+                        preview,
+                        ComposeCommand::Logs(ComposeLogsArgs { services, lines, ..Default::default() }),
+                    )
                 }
                 other => Self::Service(Box::new(other)),
             },
@@ -32,40 +35,57 @@ impl Command {
             }
             Self::Start(args) if args.services.is_empty() => to_compose_command(ComposeCommand::Start(args)),
             Self::Kill(args) if args.target.services.is_empty() => {
-                to_compose_command(ComposeCommand::Kill(args))
+                to_compose_command(ComposeCommand::Kill { kill: args, remove_orphans: false })
             }
             Self::Compose(args) => resolve_compose_alias(*args),
             other => other,
         }
     }
+
+    /// Sets the mode of a canonical Compose command. Returns the mode that applies, which is native for other commands.
+    pub fn set_compose_mode(&mut self, mode: ComposeMode) -> ComposeMode {
+        let project = match self {
+            Self::Up(args) => &mut args.deploy.stack_args.project,
+            Self::Down(args) => &mut args.project,
+            Self::Compose(args) => &mut args.project,
+            _ => return ComposeMode::Native,
+        };
+        project.mode = mode;
+        mode
+    }
 }
 
 fn to_compose_command(command: ComposeCommand) -> Command {
-    Command::Compose(Box::new(ComposeArgs { project: ProjectArgs::default(), command }))
+    in_preview(None, command)
 }
 
 fn in_preview(preview: Option<String>, command: ComposeCommand) -> Command {
-    Command::Compose(Box::new(ComposeArgs {
-        project: ProjectArgs { preview, ..ProjectArgs::default() },
-        command,
-    }))
+    let project = ProjectArgs { preview, ..ProjectArgs::default() };
+    Command::Compose(Box::new(ComposeArgs { project, global: ComposeGlobalArgs::default(), command }))
 }
 
-fn resolve_compose_alias(ComposeArgs { project, command }: ComposeArgs) -> Command {
+fn resolve_compose_alias(ComposeArgs { project, global, command }: ComposeArgs) -> Command {
+    let is_quiet = global.progress.as_deref() == Some("quiet");
+    let up = |mut args: UpArgs, project| {
+        args.deploy.stack_args.project.inherit(project);
+        args.deploy.wait.quiet |= is_quiet;
+        args.dry_run |= global.dry_run;
+        Command::Up(Box::new(args))
+    };
     match command {
-        ComposeCommand::Up(mut args) => {
-            args.deploy.stack_args.project.inherit(project);
-            Command::Up(args)
-        }
-        ComposeCommand::Down(mut args) => {
+        ComposeCommand::Up(args) => up(*args, project),
+        ComposeCommand::Create(args) => up((*args).into(), project),
+        ComposeCommand::Scale(args) => up(args.into(), project),
+        ComposeCommand::Down(mut args) if !global.dry_run => {
             args.project.inherit(project);
+            args.wait.quiet |= is_quiet;
             Command::Down(args)
         }
         ComposeCommand::Config(mut args) => {
             args.project.inherit(project);
             Command::Stack(Box::new(StackCommand::Config(args)))
         }
-        command => Command::Compose(Box::new(ComposeArgs { project, command })),
+        command => Command::Compose(Box::new(ComposeArgs { project, global, command })),
     }
 }
 
@@ -76,8 +96,8 @@ mod tests {
     #[test]
     fn up_does_not_treat_the_short_renew_anon_volumes_flag_as_version() {
         for line in ["swarmctl up -d -V", "swarmctl compose up -d -V"] {
-            let error = Cli::read(line.split(' ').map(Into::into)).unwrap_err();
-            assert_eq!(error.kind(), clap::error::ErrorKind::UnknownArgument, "{line}");
+            let command = Cli::read(line.split(' ').map(Into::into)).unwrap().command.canonical();
+            assert!(matches!(command, super::Command::Up(args) if args.renew_anon_volumes), "{line}");
             let error = Cli::read(line.replace("-V", "--version").split(' ').map(Into::into)).unwrap_err();
             assert!(
                 error.to_string().contains(env!("CARGO_PKG_VERSION")) && !error.use_stderr(),
@@ -115,6 +135,8 @@ mod tests {
             ("compose --preview a down", "down --preview a"),
             ("compose exec --preview a web sh", "compose --preview a exec web sh"),
             ("compose -f a -p shop up -d -f b web", "up -f a -f b -p shop -d web"),
+            ("compose create --no-recreate web", "up --no-start --remove-orphans=false --no-recreate web"),
+            ("compose --dry-run --progress quiet up", "up --dry-run --quiet"),
             ("compose -p shop down -v", "down -p shop -v"),
             ("compose --profile jobs config --services", "stack config --profile jobs --services"),
         ] {

@@ -130,7 +130,7 @@ pub struct BuildSsh {
     pub paths: Vec<PathBuf>,
 }
 
-fn parse_build_ssh(text: &str) -> Result<BuildSsh, String> {
+pub(super) fn parse_build_ssh(text: &str) -> Result<BuildSsh, String> {
     let (id, paths) = text.split_once('=').unwrap_or((text, ""));
     let paths = paths.split(',').filter(|path| !path.is_empty()).map(PathBuf::from).collect();
     match id {

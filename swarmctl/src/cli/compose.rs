@@ -5,10 +5,11 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 
 use super::{
-    ConfigArgs, CopyArgs, DownArgs, ExecArgs, FormatArgs, KillArgs, LogDisplayArgs, ProjectArgs, PsArgs,
-    SecretCommandArgs, ServicesArgs, StopArgs, StopTimeout, UpArgs, WaitArgs,
+    AttachArgs, BuildSsh, ComposeEventsArgs, ComposeExportArgs, ComposeLogsArgs, ComposePsArgs,
+    ComposeRunArgs, ComposeStatsArgs, ComposeVersionArgs, ConfigArgs, CopyArgs, CreateArgs, DownArgs,
+    ExecArgs, FormatArgs, KillArgs, ProjectArgs, ScaleArgs, SecretCommandArgs, ServicesArgs, StopArgs,
+    StopTimeout, UpArgs, WaitArgs,
 };
-use crate::detach_keys::DetachKeys;
 use crate::parse;
 
 #[derive(Debug, Args)]
@@ -20,8 +21,29 @@ use crate::parse;
 pub struct ComposeArgs {
     #[command(flatten)]
     pub project: ProjectArgs,
+    #[command(flatten)]
+    pub global: ComposeGlobalArgs,
     #[command(subcommand)]
     pub command: ComposeCommand,
+}
+
+#[derive(Debug, Default, Args)]
+pub struct ComposeGlobalArgs {
+    /// Only show what up, create or scale would change; other commands that change something fail
+    #[arg(long, global = true)]
+    pub dry_run: bool,
+    /// With quiet, up and down show no progress; the other values have no effect
+    #[arg(long, global = true, hide = true, value_parser = ["auto", "tty", "plain", "json", "quiet"])]
+    pub progress: Option<String>,
+    /// Accepted for Compose compatibility; the output has no colors
+    #[arg(long = "ansi", hide = true, value_parser = ["never", "always", "auto"])]
+    _ansi: Option<String>,
+    /// Accepted for Compose compatibility; the managers decide how many tasks start at once
+    #[arg(long = "parallel", hide = true, allow_negative_numbers = true)]
+    _parallel: Option<i32>,
+    /// Accepted for Compose compatibility; deploy keys always apply
+    #[arg(long = "compatibility", aliases = ["no-ansi", "verbose"], hide = true, action = clap::ArgAction::Count)]
+    _ignored: u8,
 }
 
 #[derive(Debug, Subcommand)]
@@ -32,34 +54,37 @@ pub enum ComposeCommand {
     Down(DownArgs),
     /// Print the resolved Compose files, like swarmctl stack config
     Config(ConfigArgs),
+    /// Create the project's services without starting them, like up --no-start
+    Create(Box<CreateArgs>),
+    /// Deploy services with other numbers of replicas, like up --scale
+    Scale(ScaleArgs),
     /// List the project's running tasks
-    Ps {
-        /// Services to list [default: all services]
-        services: Vec<String>,
-        /// Print only the service names of the matching tasks
-        #[arg(long = "services", conflicts_with_all = ["quiet", "filter", "format"])]
-        names_only: bool,
-        #[command(flatten)]
-        ps: PsArgs,
-    },
+    Ps(ComposePsArgs),
     /// Show the logs of the project's services
-    Logs {
-        /// Services to show [default: all services]
-        services: Vec<String>,
-        #[command(flatten)]
-        lines: LogDisplayArgs,
-        /// Accepted for Compose compatibility; logs are never colored
-        #[arg(long = "no-color", hide = true)]
-        _no_color: bool,
-    },
+    Logs(ComposeLogsArgs),
     /// Run a command in a running task, with stdin attached and, on a terminal, a TTY
     #[command(mut_args(use_service_help))]
     Exec {
         /// Replica number, e.g. 2 for web.2 [default: the lowest-numbered running replica]
         #[arg(long, value_name = "N")]
         index: Option<u32>,
+        /// Run the command in the background
+        #[arg(short, long)]
+        detach: bool,
         #[command(flatten)]
         exec: ExecArgs,
+    },
+    /// Attach to the output and input of a running task's main process
+    #[command(mut_args(use_service_help))]
+    Attach {
+        /// Replica number [default: the lowest-numbered running replica]
+        #[arg(long, value_name = "N")]
+        index: Option<u32>,
+        #[command(flatten)]
+        attach: AttachArgs,
+        /// Accepted for Compose compatibility; signals are always forwarded
+        #[arg(long = "sig-proxy", hide = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = ["true"])]
+        _sig_proxy: Option<String>,
     },
     /// Build the images of the project's services
     Build(ComposeBuildArgs),
@@ -70,7 +95,31 @@ pub enum ComposeCommand {
     /// Start the project's stopped services, without applying changes to the files
     Start(ServicesArgs),
     /// Send a signal to PID 1 of the project's running tasks; SIGKILL also stops the services
-    Kill(KillArgs),
+    Kill {
+        #[command(flatten)]
+        kill: KillArgs,
+        /// In exact mode, include the services that are not in the files
+        #[arg(long)]
+        remove_orphans: bool,
+    },
+    /// Freeze all processes of the project's running tasks
+    Pause {
+        /// Services to pause [default: all services]
+        services: Vec<String>,
+    },
+    /// Resume the project's paused tasks
+    Unpause {
+        /// Services to resume [default: all services]
+        services: Vec<String>,
+    },
+    /// Wait until the containers of services have exited, and return the exit code of the last
+    Wait {
+        #[arg(required = true)]
+        services: Vec<String>,
+        /// Remove the project afterwards, like down
+        #[arg(long)]
+        down_project: bool,
+    },
     /// Deploy a service's dependencies, then run a one-off container of the service and return its exit code
     Run(Box<ComposeRunArgs>),
     /// Look up the services' image tags in their registries again; the next up deploys the images found
@@ -91,6 +140,18 @@ pub enum ComposeCommand {
     Ls(ComposeLsArgs),
     /// Remove the project's stopped services; their volumes are kept
     Rm(ComposeRmArgs),
+    /// Push the images that the project builds to their registries
+    Push(ComposePushArgs),
+    /// Follow the starts and exits of the project's containers
+    Events(ComposeEventsArgs),
+    /// Show the resource usage of the project's tasks
+    Stats(ComposeStatsArgs),
+    /// Write the file system of a running task as a tar archive
+    Export(ComposeExportArgs),
+    /// List the project's volumes
+    Volumes(ComposeImagesArgs),
+    /// Show the version of Docker Compose that exact mode follows
+    Version(ComposeVersionArgs),
 }
 
 #[derive(Debug, Args)]
@@ -101,9 +162,24 @@ pub struct ComposeRestartArgs {
     pub stop: StopTimeout,
     #[command(flatten)]
     pub wait: WaitArgs,
-    /// Accepted for Compose compatibility; only the named services restart
-    #[arg(long = "no-deps", hide = true)]
-    _no_deps: bool,
+    /// In exact mode, do not restart the services that depend on the named ones with restart: true
+    #[arg(long)]
+    pub no_deps: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct ComposePushArgs {
+    /// Services whose images to push [default: all services]
+    pub services: Vec<String>,
+    /// Also push the images of the named services' dependencies
+    #[arg(long)]
+    pub include_deps: bool,
+    /// Exit with 0 even if some images cannot be pushed
+    #[arg(long)]
+    pub ignore_push_failures: bool,
+    /// Do not show progress
+    #[arg(short, long)]
+    pub quiet: bool,
 }
 
 #[derive(Debug, Args)]
@@ -166,7 +242,7 @@ pub struct ComposeImagesArgs {
     pub services: Vec<String>,
     #[command(flatten)]
     pub format: FormatArgs,
-    /// Show only image IDs
+    /// Show only image IDs, or volume names
     #[arg(short, long)]
     pub quiet: bool,
 }
@@ -219,63 +295,21 @@ pub struct ComposeBuildArgs {
     /// Do not show progress
     #[arg(short, long)]
     pub quiet: bool,
-    /// Accepted for Compose compatibility, as by image build
-    #[arg(long = "pull", hide = true)]
-    _pull: bool,
-}
-
-#[derive(Debug, Args)]
-pub struct ComposeRunArgs {
-    /// Do not deploy the service's dependencies
+    /// Also build the images of the named services' dependencies
     #[arg(long)]
-    pub no_deps: bool,
-    /// Do not allocate a TTY [default: allocate one if stdin and stdout are terminals]
-    #[arg(short = 'T', long, alias = "no-TTY")]
-    pub no_tty: bool,
-    /// Set an environment variable
-    #[arg(short, long, value_parser = parse::env, value_name = "KEY=VALUE")]
-    pub env: Vec<Option<String>>,
-    /// Run as this user: uid[:gid] or name[:group]
-    #[arg(short, long)]
-    pub user: Option<String>,
-    /// Working directory in the container
-    #[arg(short, long, value_name = "DIR")]
-    pub workdir: Option<String>,
-    /// Override the entrypoint
-    #[arg(long, value_name = "COMMAND")]
-    pub entrypoint: Option<String>,
-    /// Mount a volume or path, as in the service's volumes key; a path in the project directory may be absolute
-    #[arg(short, long, value_name = "[SOURCE:]TARGET[:ro]")]
-    pub volume: Vec<String>,
-    #[command(flatten)]
-    pub secrets: SecretCommandArgs,
-    /// Publish the service's ports
-    #[arg(short = 'P', long)]
-    pub service_ports: bool,
-    /// Keys that detach from the container and leave it running
-    #[arg(long, value_name = "KEYS", default_value = "ctrl-p,ctrl-q")]
-    pub detach_keys: DetachKeys,
-    /// Time limit for the dependencies to start, and again for the container
-    #[arg(long, value_parser = parse::duration, value_name = "DURATION", default_value = "10m")]
-    pub timeout: Duration,
-    /// Accepted for Compose compatibility; the container is always removed
-    #[arg(long = "rm", hide = true)]
-    _rm: bool,
-    /// Accepted for Compose compatibility; images are always built
-    #[arg(long = "build", hide = true)]
-    _build: bool,
-    /// Accepted for Compose compatibility; no progress is shown, and no container is left behind
-    #[arg(long = "quiet-pull", aliases = ["quiet-build", "remove-orphans"], hide = true, action = clap::ArgAction::Count)]
+    pub with_dependencies: bool,
+    /// Push the images afterwards, like compose push
+    #[arg(long)]
+    pub push: bool,
+    /// SSH agent socket or keys for RUN --mount=type=ssh, e.g. default
+    #[arg(long, value_parser = super::build::parse_build_ssh, value_name = "ID[=PATH]")]
+    pub ssh: Vec<BuildSsh>,
+    /// Accepted for Compose compatibility, as by image build
+    #[arg(long = "pull", aliases = ["parallel", "compress", "force-rm", "no-rm"], hide = true, action = clap::ArgAction::Count)]
     _ignored: u8,
-    /// Accepted for Compose compatibility; stdin is always attached
-    #[arg(short = 'i', long = "interactive", hide = true)]
-    _interactive: bool,
-    /// Accepted for Compose compatibility; a TTY is the default on a terminal
-    #[arg(short = 't', long = "tty", hide = true, conflicts_with = "no_tty")]
-    _tty: bool,
-    /// The service, then the command to run instead of the service's own
-    #[arg(required = true, trailing_var_arg = true, value_names = ["SERVICE", "COMMAND"], num_args = 1..)]
-    pub words: Vec<String>,
+    /// Accepted for Compose compatibility; BuildKit ignores it too
+    #[arg(short = 'm', long = "memory", hide = true)]
+    _memory: Option<String>,
 }
 
 /// `compose exec` and `compose cp` share the arguments of `exec` and `cp`, but take a service instead of a task.

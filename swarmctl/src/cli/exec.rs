@@ -9,8 +9,8 @@ use crate::parse;
 #[derive(Debug, Args)]
 pub struct ExecArgs {
     /// Attach stdin
-    #[arg(short, long)]
-    pub interactive: bool,
+    #[arg(short, long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "true|false")]
+    pub interactive: Option<bool>,
     /// Allocate a TTY
     #[arg(short, long)]
     pub tty: bool,

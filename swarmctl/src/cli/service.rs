@@ -174,7 +174,7 @@ pub struct LogsArgs {
 }
 
 /// Which lines, and how they are shown.
-#[derive(Debug, Default, Args)]
+#[derive(Debug, Clone, Default, Args)]
 pub struct LogDisplayArgs {
     /// Keep printing new lines
     #[arg(short, long)]
@@ -206,6 +206,9 @@ pub struct LogDisplayArgs {
     /// Do not truncate the output
     #[arg(long)]
     pub no_trunc: bool,
+    /// In exact mode, the prefix of each task's lines by its ID.
+    #[arg(skip)]
+    pub prefixes: std::collections::BTreeMap<String, String>,
 }
 
 impl LogDisplayArgs {
@@ -245,4 +248,10 @@ pub enum TaskCommand {
         #[arg(required = true)]
         tasks: Vec<String>,
     },
+}
+
+impl Default for WaitArgs {
+    fn default() -> Self {
+        Self { detach: false, quiet: false, timeout: Duration::from_mins(10) }
+    }
 }

@@ -4,20 +4,9 @@ use clap::{Args, Subcommand, ValueEnum};
 
 use super::preview::parse_preview_name;
 use super::project_files::{ModeParser, ProjectFiles, StatedMode};
-use super::{FormatArgs, ListArgs, LogDisplayArgs, PreviewArgs, S3Args, StopTimeout, WaitArgs};
+use super::{FormatArgs, ListArgs, LogDisplayArgs, PreviewArgs, S3Args, UpOptions, WaitArgs};
+use crate::compose_mode::ComposeMode;
 use crate::parse;
-
-const UP_HELP: &str = "Examples:
-  swarmctl up                                       # compose.yaml in this or a parent directory
-  swarmctl up web                                   # one service and its dependencies
-  swarmctl up -f compose.yaml -f production.yaml --scale web=3
-  swarmctl up --preview pr-42 --ttl 72h             # a temporary copy; prints its URL
-To see the changes first: swarmctl stack plan";
-
-const DOWN_HELP: &str = "Examples:
-  swarmctl down              # keeps the volumes for the next swarmctl up
-  swarmctl down --volumes    # also deletes the volumes and their data
-  swarmctl down -p shop      # works outside the project directory";
 
 const DEPLOY_HELP: &str = "Examples:
   swarmctl stack deploy -c compose.yaml shop
@@ -121,90 +110,8 @@ pub enum StackCommand {
     Config(ConfigArgs),
 }
 
-#[derive(Debug, Args)]
-// Compose users pass `-V` to `up` with another meaning, so it must not print the version and skip deploying.
-#[command(after_help = UP_HELP, disable_version_flag = true)]
-pub struct UpArgs {
-    /// Only these services and their dependencies
-    pub services: Vec<String>,
-    #[command(flatten)]
-    pub deploy: DeployArgs,
-    /// Wait until the new tasks have run without failure for their update monitor period, as stack deploy does [default: wait until all have run for 250ms]
-    #[arg(long)]
-    pub monitor: bool,
-    /// Only show what would change, like stack plan
-    #[arg(long)]
-    pub dry_run: bool,
-    /// Do not deploy or wait for the dependencies of the named services
-    #[arg(long)]
-    pub no_deps: bool,
-    #[command(flatten)]
-    pub stop: StopTimeout,
-    #[command(flatten)]
-    pub foreground: ForegroundArgs,
-    /// Accepted for Compose compatibility; these flags only change Compose's own output and prompts
-    #[arg(short = 'y', long = "quiet-pull", aliases = ["quiet-build", "no-color", "yes"], hide = true, action = clap::ArgAction::Count)]
-    _ignored: u8,
-    /// Print version
-    #[arg(long, action = clap::ArgAction::Version)]
-    version: Option<bool>,
-}
-
-/// The options that make `up` show the logs until a container exits.
-#[derive(Debug, Args)]
-pub struct ForegroundArgs {
-    /// Show the logs until a container exits, then stop the services and return that container's exit code
-    #[arg(long, conflicts_with_all = ["detach", "wait_anyway"])]
-    pub abort_on_container_exit: bool,
-    /// Like --abort-on-container-exit, but only an exit code other than 0 stops the services
-    #[arg(long, conflicts_with_all = ["detach", "wait_anyway", "abort_on_container_exit"])]
-    pub abort_on_container_failure: bool,
-    /// Return the exit code of this service; implies --abort-on-container-exit
-    #[arg(long, value_name = "SERVICE", conflicts_with_all = ["detach", "wait_anyway"])]
-    pub exit_code_from: Option<String>,
-    /// Do not prefix log lines with the task name
-    #[arg(long)]
-    pub no_log_prefix: bool,
-}
-
-impl ForegroundArgs {
-    pub fn is_requested(&self) -> bool {
-        self.abort_on_container_exit || self.abort_on_container_failure || self.exit_code_from.is_some()
-    }
-}
-
-/// The options of `up` that change a deployment. `stack deploy` does not have them.
-#[derive(Debug, Default)]
-pub struct UpOptions {
-    pub no_deps: bool,
-    pub is_foreground: bool,
-    /// The service that `--exit-code-from` names.
-    pub exit_code_service: Option<String>,
-    pub stop_timeout: StopTimeout,
-}
-
-#[derive(Debug, Args)]
-#[command(after_help = DOWN_HELP)]
-pub struct DownArgs {
-    #[command(flatten)]
-    pub project: ProjectArgs,
-    /// Also remove the volumes and move their data to the trash, except volumes created from project directories such as ./data
-    #[arg(short = 'v', long)]
-    pub volumes: bool,
-    /// Accepted for Compose compatibility; all services of the stack are always removed
-    #[arg(long, hide = true)]
-    pub remove_orphans: bool,
-    #[command(flatten)]
-    pub stop: StopTimeout,
-    #[command(flatten)]
-    pub wait: WaitArgs,
-    /// Delete the volumes' data at once, instead of keeping it for volume undo
-    #[arg(long, requires = "volumes")]
-    pub purge: bool,
-}
-
 /// What the cluster is to run: the files, and what is asked for beside them.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub struct StackSpecArgs {
     #[command(flatten)]
     pub project: ProjectArgs,
@@ -236,7 +143,7 @@ pub struct StackSpecArgs {
     pub up: UpOptions,
 }
 
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub struct DeployArgs {
     #[command(flatten)]
     pub stack_args: StackSpecArgs,
@@ -259,13 +166,13 @@ pub struct SecretCommandArgs {
 }
 
 /// Where images come from.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub struct ImageArgs {
     /// Do not build images; use those in the cluster or a registry
     #[arg(long)]
     pub no_build: bool,
-    /// Accepted for Compose compatibility; images are always built, with cached steps reused
-    #[arg(long, hide = true, conflicts_with = "no_build")]
+    /// Also build the images that would be kept: those of compose build --build-arg, and in exact mode all that exist
+    #[arg(long, conflicts_with = "no_build")]
     pub build: bool,
     /// When to look up image tags in the registry: on every deployment (always), only for new images (missing), or only when a node lacks the image (never)
     #[arg(long, visible_alias = "resolve-image", value_enum, default_value_t)]
@@ -315,6 +222,8 @@ pub struct ProjectArgs {
     pub preview_options: swarm_compose::PreviewOptions,
     #[arg(skip)]
     pub run_mounts: swarm_compose::RunMounts,
+    #[arg(skip)]
+    pub mode: ComposeMode,
 }
 
 #[derive(Debug, Args)]

@@ -1,49 +1,59 @@
-//! `compose`: applies the ordinary commands to the services of a project.
+//! `up`, `down` and `compose`: apply the ordinary commands to the services of a project.
 
+mod build;
 mod deployed;
+pub mod down;
+mod events;
+mod foreground;
 mod in_tasks;
+mod lifecycle;
 mod list;
+mod logs;
 mod one_off;
+mod ps;
 mod pull;
 mod remove;
+pub mod up;
 
 use std::process::ExitCode;
 
-use super::logs;
-use crate::cli::{
-    ComposeArgs, ComposeBuildArgs, ComposeCommand, ComposeRestartArgs, KillArgs, ProjectArgs, StopArgs,
-};
+use crate::cli::{ComposeArgs, ComposeCommand, ComposeVersionArgs};
 use crate::client::Client;
-use crate::deploy::images::{self, BuildPurpose};
-use crate::deploy::{self, local_files, preview, project, refresh, secret_commands, seed_volumes};
+use crate::compose_mode::COMPOSE_VERSION;
 use crate::failure::{Failure, Result};
-use crate::services::{control, stop_timeout};
-use deployed::{DeployedServices, full_names};
 
-pub async fn run(client: &Client, ComposeArgs { project, command }: ComposeArgs) -> Result<ExitCode> {
+pub async fn run(client: &Client, ComposeArgs { project, global, command }: ComposeArgs) -> Result<ExitCode> {
+    if global.dry_run && !only_reads(&command) {
+        return Err(Failure::usage(
+            "--dry-run is supported only for up, create and scale; nothing was changed",
+        )
+        .hint("swarmctl compose ps --all lists the containers that other commands change"));
+    }
     match command {
-        ComposeCommand::Ps { services, names_only, ps } => {
-            let deployed = DeployedServices::find(client, &project, &services).await?;
-            list::list_tasks(client, &deployed, names_only, &ps).await?;
+        ComposeCommand::Ps(args) => ps::run(client, &project, args).await?,
+        ComposeCommand::Logs(args) => logs::run(client, &project, args).await?,
+        ComposeCommand::Exec { index, detach, exec } => {
+            return in_tasks::exec(client, &project, index, detach, exec).await;
         }
-        ComposeCommand::Logs { services, lines, .. } => {
-            let stack = deploy::resolve_name(client, project.project_name.clone(), &project).await?;
-            let targets = logs::LogTarget::project(client, stack, &services).await?;
-            logs::show_merged(client, targets, &lines).await?;
+        ComposeCommand::Attach { index, attach, .. } => {
+            return in_tasks::attach(client, &project, index, attach).await;
         }
-        ComposeCommand::Exec { index, exec } => return in_tasks::exec(client, &project, index, exec).await,
-        ComposeCommand::Build(args) => build(client, &project, &args).await?,
-        ComposeCommand::Restart(args) => restart(client, &project, &args).await?,
-        ComposeCommand::Stop(StopArgs { stop, target }) => {
-            let names = full_names(client, &project, &target.services).await?;
-            stop_timeout::stop(client, &names, stop, &target.wait).await?;
+        ComposeCommand::Build(args) => build::build(client, &project, &args).await?,
+        ComposeCommand::Push(args) => build::push(client, &project, &args).await?,
+        ComposeCommand::Restart(args) => lifecycle::restart(client, &project, &args).await?,
+        ComposeCommand::Stop(args) => lifecycle::stop(client, &project, &args).await?,
+        ComposeCommand::Start(args) => lifecycle::start(client, &project, &args).await?,
+        ComposeCommand::Kill { kill, remove_orphans } => {
+            lifecycle::kill(client, &project, &kill, remove_orphans).await?
         }
-        ComposeCommand::Start(args) => {
-            control::start(client, &full_names(client, &project, &args.services).await?, &args.wait).await?;
+        ComposeCommand::Pause { services } => {
+            lifecycle::set_paused(client, &project, &services, true).await?
         }
-        ComposeCommand::Kill(KillArgs { signal, target }) => {
-            let names = full_names(client, &project, &target.services).await?;
-            refresh::kill(client, &project, &names, &signal, &target.wait).await?;
+        ComposeCommand::Unpause { services } => {
+            lifecycle::set_paused(client, &project, &services, false).await?
+        }
+        ComposeCommand::Wait { services, down_project } => {
+            return lifecycle::wait(client, project, &services, down_project).await;
         }
         ComposeCommand::Run(args) => return one_off::run(client, project, &args).await,
         ComposeCommand::Pull(_) if project.preview.is_some() => {
@@ -54,43 +64,41 @@ pub async fn run(client: &Client, ComposeArgs { project, command }: ComposeArgs)
         }
         ComposeCommand::Pull(args) => pull::run(client, &project, &args).await?,
         ComposeCommand::Cp(args) => in_tasks::copy(client, &project, args).await?,
+        ComposeCommand::Export(args) => in_tasks::export(client, &project, args).await?,
         ComposeCommand::Port(args) => in_tasks::port(client, &project, &args).await?,
         ComposeCommand::Top { services } => in_tasks::top(client, &project, &services).await?,
+        ComposeCommand::Stats(args) => in_tasks::stats(client, &project, args).await?,
+        ComposeCommand::Events(args) => events::run(client, &project, &args).await?,
         ComposeCommand::Images(args) => list::list_images(client, &project, &args).await?,
-        ComposeCommand::Ls(args) => list::list_projects(client, &args).await?,
+        ComposeCommand::Volumes(args) => list::list_volumes(client, &project, &args).await?,
+        ComposeCommand::Ls(args) => list::list_projects(client, project.mode, &args).await?,
         ComposeCommand::Rm(args) => remove::run(client, &project, &args).await?,
-        ComposeCommand::Up(_) | ComposeCommand::Down(_) | ComposeCommand::Config(_) => {
-            unreachable!("Command::canonical replaces aliases")
-        }
+        ComposeCommand::Up(_)
+        | ComposeCommand::Create(_)
+        | ComposeCommand::Scale(_)
+        | ComposeCommand::Down(_)
+        | ComposeCommand::Config(_)
+        | ComposeCommand::Version(_) => unreachable!("the command is an alias, or needs no cluster"),
     }
     Ok(ExitCode::SUCCESS)
 }
 
-async fn restart(client: &Client, project: &ProjectArgs, args: &ComposeRestartArgs) -> Result<()> {
-    let deployed = DeployedServices::find(client, project, &args.services).await?;
-    let specs = deployed.services.into_iter().filter_map(|service| service.spec);
-    let specs = specs.filter(|spec| spec.schedule.is_none() || spec.stopped || !args.services.is_empty());
-    let names: Vec<String> = specs.map(|spec| spec.name).collect();
-    stop_timeout::set(client, &names, args.stop).await?;
-    refresh::restart(client, project, &names, &args.wait).await
+fn only_reads(command: &ComposeCommand) -> bool {
+    use ComposeCommand::{Events, Images, Logs, Ls, Port, Ps, Stats, Top, Volumes};
+    matches!(
+        command,
+        Ps(_) | Logs(_) | Port(_) | Top { .. } | Stats(_) | Events(_) | Images(_) | Volumes(_) | Ls(_)
+    )
 }
 
-async fn build(client: &Client, project: &ProjectArgs, args: &ComposeBuildArgs) -> Result<()> {
-    let mut project = project::open_selected(project, &args.services)?;
-    secret_commands::run(&mut project, &args.secrets).await?;
-    let mut stack = local_files::to_stack(&project, &seed_volumes::list_volumes(client).await?)
-        .map_err(project::to_failure)?;
-    stack.services.retain(|name, _| args.services.is_empty() || args.services.contains(name));
-    if stack.services.values().all(|member| member.build.is_none()) {
-        eprintln!("warning: no service to build");
-        return Ok(());
+/// Scripts check Compose's version before they use a feature, so this is the version that exact mode follows.
+pub fn print_version(args: &ComposeVersionArgs) {
+    match (args.short, args.format.as_str()) {
+        (true, _) => println!("{COMPOSE_VERSION}"),
+        (false, "json") => println!("{}", serde_json::json!({ "version": format!("v{COMPOSE_VERSION}") })),
+        (false, _) => {
+            println!("Docker Compose version v{COMPOSE_VERSION}");
+            eprintln!("provided by swarmctl {}", env!("CARGO_PKG_VERSION"));
+        }
     }
-    for build in stack.services.values_mut().filter_map(|member| member.build.as_mut()) {
-        build.no_cache |= args.no_cache;
-        let arguments = args.build_arg.iter().flatten().filter_map(|argument| argument.split_once('='));
-        build.arguments.extend(arguments.map(|(name, value)| (name.to_owned(), value.to_owned())));
-    }
-    let current = preview::check(client, &project).await?;
-    preview::Reservation::new(client, &project, current, None).await?;
-    images::build(client, &mut stack, BuildPurpose::Store, args.quiet).await
 }

@@ -95,6 +95,22 @@ pub async fn export(client: &Client, name: String, node: String) -> Result<()> {
     receive_archive(stream, |mut archive| io::copy(&mut archive, &mut io::stdout()).map(drop)).await
 }
 
+/// Writes the files of a task's container, without its mounts, as a tar archive to `file` or to stdout.
+pub async fn export_file_system(client: &Client, task: &str, file: Option<std::path::PathBuf>) -> Result<()> {
+    if file.is_none() && io::stdout().is_terminal() {
+        return Err(Failure::usage("cannot write a tar archive to a terminal")
+            .hint("redirect stdout, or add -o FILE"));
+    }
+    let content = v1::copy_from_task::Content::FileSystem.into();
+    let stream =
+        open_stream(client, task, What::CopyOut(v1::CopyFromTask { content, ..Default::default() })).await?;
+    receive_archive(stream, move |mut archive| match file {
+        Some(file) => io::copy(&mut archive, &mut std::fs::File::create(file)?).map(drop),
+        None => io::copy(&mut archive, &mut io::stdout()).map(drop),
+    })
+    .await
+}
+
 /// Opens the archive to import into a volume. Reads stdin if `file` is `None` or `-`.
 pub fn open_archive(name: &str, file: Option<&Path>) -> Result<Box<dyn Read + Send>> {
     match file.filter(|file| *file != Path::new("-")) {

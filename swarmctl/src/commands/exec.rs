@@ -59,9 +59,35 @@ struct SessionOptions {
 }
 
 pub async fn exec(client: &Client, args: ExecArgs) -> Result<ExitCode> {
+    let (inbound, outbound, options) = start_command(client, args).await?;
+    Ok(run_session(inbound, outbound, options).await?.exit_code())
+}
+
+/// Returns as soon as the command has started, and leaves it running.
+pub async fn exec_detached(client: &Client, args: ExecArgs) -> Result<ExitCode> {
+    let (mut inbound, outbound, _) = start_command(client, args).await?;
+    match inbound.message().await?.and_then(|message| message.message) {
+        Some(TaskReply::Begun(_)) => detach(&mut inbound, outbound).await,
+        Some(TaskReply::Refused(refused)) => return Ok(SessionOutcome::Rejected(refused).exit_code()),
+        _ => return Err(disconnected_error()),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn detach(inbound: &mut Streaming<v1::FromTask>, outbound: TaskSender) {
+    send_to_task(&outbound, TaskRequest::Detach(Detach {})).await;
+    drop(outbound);
+    // The agent closes the stream once it has received the detach message.
+    while let Ok(Some(_)) = inbound.message().await {}
+}
+
+async fn start_command(
+    client: &Client,
+    args: ExecArgs,
+) -> Result<(Streaming<v1::FromTask>, TaskSender, SessionOptions)> {
     let ExecArgs { interactive, tty, no_tty, user, workdir, env, detach_keys, task, command, preview: _ } =
         args;
-    let interactive = interactive || no_tty;
+    let interactive = interactive.unwrap_or(no_tty);
     if tty && interactive && !std::io::stdin().is_terminal() {
         return Err(Failure::usage("cannot use -t: stdin is not a terminal").hint("retry without -t"));
     }
@@ -78,9 +104,7 @@ pub async fn exec(client: &Client, args: ExecArgs) -> Result<ExitCode> {
     let begin = v1::BeginTaskStream { task, what: Some(What::Exec(command)) };
     let (outbound, queue) = new_request_stream(begin).await;
     let inbound = client.task_streams().exec(queue).await?.into_inner();
-    Ok(run_session(inbound, outbound, SessionOptions { forward_stdin: interactive, detach_keys })
-        .await?
-        .exit_code())
+    Ok((inbound, outbound, SessionOptions { forward_stdin: interactive, detach_keys }))
 }
 
 /// Whether stdin and stdout are both terminals. Compose then allocates a TTY by default.
@@ -149,10 +173,8 @@ async fn run_session(
                 | None => return Err(disconnected_error()),
             },
             Some(()) = detach_rx.recv() => {
-                send_to_task(&outbound, TaskRequest::Detach(Detach {})).await;
-                drop((raw, outbound));
-                // The agent closes the stream once it has received the detach message.
-                while let Ok(Some(_)) = inbound.message().await {}
+                drop(raw);
+                detach(&mut inbound, outbound).await;
                 eprintln!("\ndetached from {} on {}; the task keeps running", begun.task_name, begun.node_hostname);
                 return Ok(SessionOutcome::Detached);
             }

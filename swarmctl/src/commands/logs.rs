@@ -1,10 +1,11 @@
 //! `logs`, `service logs`, `stack logs` and `compose logs`: stored lines in time order, then new lines as they arrive.
 
+mod follower;
 mod sorter;
 mod target;
 mod unfinished;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::io::Write;
 use std::time::Duration;
 
@@ -17,9 +18,11 @@ use tokio::time::Instant;
 use super::time_flag;
 use crate::cli::{LogDisplayArgs, LogSource, LogsArgs};
 use crate::client::Client;
+use crate::containers::{Container, ProjectState};
 use crate::failure::{Failure, Result};
 use crate::interrupt::wait_for_ctrl_c;
 use crate::output::{rfc3339, short_id};
+pub use follower::LogFollower;
 use sorter::{Sorter, TailScope};
 pub use target::LogTarget;
 use unfinished::{LineJoiner, OpenLine};
@@ -189,9 +192,14 @@ impl Printer<'_> {
             };
             let Some(entry) = entry else { break };
             if self.is_shown(&entry)
-                && let Some(line) = joiner.push(entry.clone())
+                && let Some(mut line) = joiner.push(entry.clone())
             {
-                sorter.push(&line, self.format(&line), self.tail_scope(&line)).map_err(sort_failure)?;
+                let text = self.format(&line);
+                // The tasks of one container share a prefix, and --tail counts their lines together.
+                if let Some(prefix) = self.options.prefixes.get(&line.task_id) {
+                    line.task_id.clone_from(prefix);
+                }
+                sorter.push(&line, text, self.tail_scope(&line)).map_err(sort_failure)?;
             }
             if sorter.is_full() {
                 eprintln!(
@@ -218,6 +226,7 @@ impl Printer<'_> {
         match (self.options.grep.is_some() || line.access, self.until) {
             (true, _) => TailScope::AllTasks,
             (false, Some(_)) => TailScope::EachTask,
+            (false, None) if !self.options.prefixes.is_empty() => TailScope::EachTask,
             (false, None) => TailScope::Unlimited,
         }
     }
@@ -267,10 +276,14 @@ impl Printer<'_> {
 
     fn format(&self, entry: &v1::LogEntry) -> Vec<u8> {
         let mut line = Vec::with_capacity(entry.line.len() + 64);
+        let prefix = self.options.prefixes.get(&entry.task_id);
+        if let Some(prefix) = prefix.filter(|_| !self.options.raw) {
+            line.extend_from_slice(escape_line(prefix).as_bytes());
+        }
         if self.options.timestamps {
             line.extend_from_slice(format!("{} ", rfc3339(entry.at)).as_bytes());
         }
-        if !self.options.raw {
+        if !self.options.raw && prefix.is_none() {
             let task = short_id(&entry.task_id, self.options.no_trunc);
             let source = if entry.access { "access".to_owned() } else { format!("{}.{task}", entry.slot) };
             let origin = format!("{}.{source}@{}", entry.service_name, entry.node_hostname);
@@ -282,6 +295,17 @@ impl Printer<'_> {
         }
         line
     }
+}
+
+/// Returns Compose's prefix for each task that has run one of the `containers`, by task ID.
+pub fn container_prefixes(state: &ProjectState, containers: &[Container<'_>]) -> BTreeMap<String, String> {
+    let width = containers.iter().map(|it| it.short_name().len() + 1).max().unwrap_or(0);
+    let mut prefixes = BTreeMap::new();
+    for container in containers {
+        let prefix = format!("{:<width$} | ", container.short_name());
+        prefixes.extend(state.runs_of(container).map(|task| (task.id.clone(), prefix.clone())));
+    }
+    prefixes
 }
 
 fn sort_failure(error: std::io::Error) -> Failure {

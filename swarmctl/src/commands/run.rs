@@ -14,6 +14,7 @@ use tokio_stream::StreamExt;
 use super::exec::{self, SessionOutcome};
 use crate::cli::RunArgs;
 use crate::client::Client;
+use crate::compose_mode::ComposeMode;
 use crate::detach_keys::DetachKeys;
 use crate::failure::{Failure, FailureCode, Result};
 use crate::progress::task_reason;
@@ -23,6 +24,7 @@ use crate::services;
 const LOG_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for the managers to accept the service's removal.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The exit code if the container never ran, as in `docker run`.
 const NEVER_RAN_EXIT_CODE: u8 = 125;
 
@@ -46,8 +48,9 @@ pub async fn run(client: &Client, args: RunArgs) -> Result<ExitCode> {
         let restart = spec.task.get_or_insert_default().restart.get_or_insert_default();
         restart.condition = v1::restart_policy::Condition::None as i32;
     }
+    let RunArgs { interactive, detach_keys, timeout, .. } = args;
     let session =
-        RunOptions { interactive: args.interactive, detach_keys: args.detach_keys, timeout: args.timeout };
+        RunOptions { interactive, detach_keys, timeout, keeps_container: false, mode: ComposeMode::Native };
     run_once(client, spec, &session).await
 }
 
@@ -55,6 +58,9 @@ pub struct RunOptions {
     pub interactive: bool,
     pub detach_keys: DetachKeys,
     pub timeout: Duration,
+    /// Whether the service stays after its container has exited.
+    pub keeps_container: bool,
+    pub mode: ComposeMode,
 }
 
 /// Creates the service, waits for its only task, and removes the service.
@@ -81,13 +87,24 @@ pub async fn run_once(client: &Client, mut spec: v1::ServiceSpec, args: &RunOpti
         }
         Ok(Some(SessionOutcome::Exited(code))) => Ok(exec::exit_code(code)),
         // The container is not attached or has already exited, so its output comes from the log.
-        Ok(Some(SessionOutcome::Rejected(_)) | None) => {
-            follow_logs(client, &service.id, args.timeout, signals).await
-        }
+        Ok(Some(SessionOutcome::Rejected(_)) | None) => follow_logs(client, &service.id, args, signals).await,
         Err(failure) => Err(failure),
     };
-    remove(client, &service.id, &name).await;
+    // A container that still runs, e.g. after a signal, must not outlive the command.
+    if !(args.keeps_container && await_exit(client, &service.id).await) {
+        remove(client, &service.id, &name).await;
+    }
     outcome
+}
+
+/// Whether the managers learn of the container's exit within [`LOG_DRAIN_TIMEOUT`].
+async fn await_exit(client: &Client, service_id: &str) -> bool {
+    let poll = async {
+        while !client.tasks_of(service_id).await.is_ok_and(|tasks| tasks.iter().all(v1::Task::has_ended)) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    tokio::time::timeout(LOG_DRAIN_TIMEOUT, poll).await.is_ok()
 }
 
 /// Attaches to the container as soon as it runs. Returns `None` if it has already exited.
@@ -175,7 +192,7 @@ async fn remove(client: &Client, service_id: &str, name: &str) {
 async fn follow_logs(
     client: &Client,
     service_id: &str,
-    timeout: Duration,
+    args: &RunOptions,
     mut signals: TerminationSignals,
 ) -> Result<ExitCode> {
     let watch = v1::WatchRequest { tasks: true, service_id: service_id.to_owned(), ..Default::default() };
@@ -183,7 +200,7 @@ async fn follow_logs(
     let subscribe =
         v1::SubscribeLogsRequest { service_id: service_id.to_owned(), follow: true, ..Default::default() };
     let mut logs = client.logs().subscribe(subscribe).await?.into_inner();
-    let start_deadline = tokio::time::sleep(timeout);
+    let start_deadline = tokio::time::sleep(args.timeout);
     let signals = signals.wait();
     tokio::pin!(start_deadline, signals);
     let (mut running, mut logs_open) = (false, true);
@@ -200,7 +217,7 @@ async fn follow_logs(
                     if logs_open && status.state() != v1::TaskState::Rejected {
                         drain_logs(&mut logs).await?;
                     }
-                    return report_exit(&status);
+                    return report_exit(&status, args.mode);
                 }
             }
             entry = logs.next(), if logs_open => match entry {
@@ -250,7 +267,7 @@ fn print(entry: &v1::LogEntry) -> Result<()> {
     Ok(())
 }
 
-fn report_exit(status: &v1::TaskStatus) -> Result<ExitCode> {
+fn report_exit(status: &v1::TaskStatus, mode: ComposeMode) -> Result<ExitCode> {
     if status.oom_killed {
         eprintln!("{}", status.error);
     }
@@ -259,7 +276,7 @@ fn report_exit(status: &v1::TaskStatus) -> Result<ExitCode> {
         None if status.state() == v1::TaskState::Complete => Ok(ExitCode::SUCCESS),
         None => {
             eprintln!("error: the container did not run\n  why: {}", status.error);
-            Ok(NEVER_RAN_EXIT_CODE.into())
+            Ok(if mode.is_exact() { ExitCode::FAILURE } else { NEVER_RAN_EXIT_CODE.into() })
         }
     }
 }

@@ -1,9 +1,8 @@
-//! `up`, `down` and `stack`: manage an application from Compose files as one cluster object.
+//! `stack`: manages an application from Compose files as one cluster object.
 
 pub mod config;
-mod foreground;
-mod plan;
-mod removal;
+pub mod plan;
+pub mod removal;
 mod revisions;
 mod verify;
 
@@ -12,44 +11,13 @@ use std::process::ExitCode;
 use swarm_proto::v1;
 
 use super::{for_each_name, logs, print_list, service};
-use crate::cli::{DownArgs, ListArgs, ProjectArgs, ServiceCommand, StackCommand, UpArgs, UpOptions};
+use crate::cli::{ListArgs, ProjectArgs, ServiceCommand, StackCommand};
 use crate::client::Client;
 use crate::deploy::apply::{self, ExitedServicePolicy};
 use crate::deploy::progress::FollowUntil;
 use crate::deploy::resolve_name;
 use crate::failure::Result;
 use crate::output::{ANY_VALUE, Row, filter, relative_time, rfc3339, time_ago};
-use crate::services::stop_timeout;
-
-pub async fn up(client: &Client, args: UpArgs) -> Result<ExitCode> {
-    let UpArgs { services, mut deploy, monitor, dry_run, no_deps, stop, foreground, .. } = args;
-    let (is_foreground, exit_code_service) = (foreground.is_requested(), foreground.exit_code_from.clone());
-    deploy.stack_args.up = UpOptions { no_deps, is_foreground, exit_code_service, stop_timeout: stop };
-    if dry_run {
-        let format = crate::output::Format::Table;
-        return plan::plan(client, &deploy.stack_args, &services, &format).await;
-    }
-    if is_foreground {
-        return foreground::up(client, deploy, &services, &foreground).await;
-    }
-    deploy.wait.detach &= !deploy.wait_anyway;
-    let until = if monitor { FollowUntil::MonitoringDone } else { FollowUntil::Settled };
-    apply::deploy(client, &deploy, &services, until, ExitedServicePolicy::Rerun)
-        .await
-        .map(|_| ExitCode::SUCCESS)
-}
-
-pub async fn down(client: &Client, mut args: DownArgs) -> Result<()> {
-    args.volumes |= args.project.preview.is_some();
-    // With a project name, the Compose files are not read: they may be on another machine, or deleted.
-    let name = resolve_name(client, args.project.project_name.clone(), &args.project).await?;
-    if args.stop.seconds().is_some() {
-        let specs = client.list_service_specs().await?.into_iter();
-        let in_stack = specs.filter(|spec| spec.labels.get(swarm_model::Stack::LABEL) == Some(&name));
-        stop_timeout::set(client, &in_stack.map(|spec| spec.name).collect::<Vec<_>>(), args.stop).await?;
-    }
-    removal::down(client, &name, &args).await
-}
 
 pub async fn run(client: &Client, command: StackCommand) -> Result<ExitCode> {
     match command {

@@ -69,7 +69,7 @@ fn needs_terminal(command: &Command) -> bool {
     match command {
         Command::Attach(_) | Command::PortForward(_) | Command::Ui(_) | Command::Docker(_) => true,
         Command::Top(args) => args.task.is_none() && !args.once,
-        Command::Exec(args) => args.interactive || args.tty || args.no_tty,
+        Command::Exec(args) => args.interactive == Some(true) || args.tty || args.no_tty,
         Command::Run(args) => args.interactive,
         Command::Events(args) => args.follow,
         Command::Stats(args) => !args.no_stream,
@@ -80,9 +80,16 @@ fn needs_terminal(command: &Command) -> bool {
         Command::Logs(args) => args.lines.follow,
         Command::Build(args) => args.watch,
         Command::Compose(args) => match &args.command {
-            ComposeCommand::Logs { lines, .. } => lines.follow,
-            command => matches!(command, ComposeCommand::Exec { .. } | ComposeCommand::Run(_)),
+            ComposeCommand::Logs(args) => args.lines.follow,
+            ComposeCommand::Up(args) => args.foreground.watch,
+            ComposeCommand::Stats(args) => !args.no_stream,
+            ComposeCommand::Events(args) => args.until.is_none(),
+            command => matches!(
+                command,
+                ComposeCommand::Exec { .. } | ComposeCommand::Attach { .. } | ComposeCommand::Run(_)
+            ),
         },
+        Command::Up(args) => args.foreground.watch,
         Command::Explain(_)
         | Command::Capacity(_)
         | Command::Ps(_)
@@ -98,7 +105,6 @@ fn needs_terminal(command: &Command) -> bool {
         | Command::Logout { .. }
         | Command::Builder(_)
         | Command::System(_)
-        | Command::Up(_)
         | Command::Down(_)
         | Command::Cluster(_)
         | Command::Token(_)

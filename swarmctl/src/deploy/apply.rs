@@ -13,6 +13,7 @@ use super::summary::print_summary;
 use super::{colocated_members, preview, seed_volumes, up_options};
 use crate::cli::DeployArgs;
 use crate::client::Client;
+use crate::containers::startup::{self, StartGoal, Startup};
 use crate::failure::{Failure, Result};
 use crate::services::reruns::Reruns;
 
@@ -30,63 +31,19 @@ pub async fn deploy(
     until: FollowUntil,
     exited: ExitedServicePolicy,
 ) -> Result<v1::StackSpec> {
-    let DeployArgs { stack_args, keep_failed, wait, .. } = args;
+    let DeployArgs { stack_args, wait, .. } = args;
     let started = Instant::now();
     let mut prepared = prepare(client, stack_args, services, BuildPurpose::Deployment, wait.quiet).await?;
     print_summary(&mut prepared, wait.quiet);
-    let PreparedDeployment {
-        mut request,
-        current,
-        changes,
-        volume_seeds,
-        edits,
-        new_upload_volumes,
-        direct_paths,
-        monitored_services,
-        preview,
-        data_copy,
-        ..
-    } = prepared;
-    let spec = request.spec.clone().unwrap_or_default();
-    // Even an unchanged deployment renews the expiry of a preview.
-    let is_unchanged = changes.is_empty() && volume_seeds.is_empty() && preview.is_none();
-    let supersedes_previous =
-        current.as_ref().is_some_and(|stack| stack.state() == v1::stack::State::Deploying);
-    let is_awaited = |name: &String| {
-        supersedes_previous || changes.iter().any(|it| it.kind == "service" && it.name == *name)
-    };
-    let until = if monitored_services.iter().any(is_awaited) { FollowUntil::MonitoringDone } else { until };
-    crate::published_ports::warn_of_unknown_addresses(client, &spec.services).await;
-    seed_volumes::fill_volumes(client, &spec, volume_seeds, wait.quiet).await?;
-    copy_edits(client, edits, wait.quiet).await?;
-    if let Some(copy) = data_copy {
-        copy.run(client, &spec, wait.quiet).await?;
+    copy_data(client, args, &mut prepared).await?;
+    let (spec, preview) = (prepared.request.spec.clone().unwrap_or_default(), prepared.preview.clone());
+    let (changes, new_upload_volumes) =
+        (prepared.changes.clone(), std::mem::take(&mut prepared.new_upload_volumes));
+    if stack_args.project.mode.is_exact() || stack_args.up.no_start {
+        start_containers(client, args, prepared).await?;
+    } else {
+        roll_out(client, args, prepared, until, exited, started).await?;
     }
-    up_options::set_stop_timeout(client, &stack_args.up, &changes).await?;
-    let (deployed_paths, new_paths): (Vec<_>, _) = direct_paths.into_iter().partition(|it| it.is_deployed);
-    fallback::store_files(client, &deployed_paths).await;
-    let reruns = match exited {
-        ExitedServicePolicy::Rerun => {
-            Reruns::plan(client, &mut request, current.as_ref(), &changes)
-                .await?
-                .start(client, wait.quiet)
-                .await?
-        }
-        ExitedServicePolicy::Keep => Reruns::default(),
-    };
-    let is_unchanged = is_unchanged && !reruns.are_in_request;
-    let stack = match current.filter(|stack| is_unchanged && stack.state() != v1::stack::State::Failed) {
-        Some(stack) => stack,
-        None => {
-            (request.dry_run, request.keep_failed) = (false, *keep_failed);
-            let response = client.stacks().deploy(request).await.map_err(deployment_failure)?;
-            response.into_inner().stack.unwrap_or_default()
-        }
-    };
-    fallback::store_files(client, &new_paths).await;
-    let rollout = Rollout { changes: &changes, supersedes_previous, until };
-    let follow = progress::follow(client, stack, &spec.services, &rollout, started, wait);
-    reruns.wait_with_rollout(client, follow, &spec.services, wait).await?;
     // The deployment has succeeded, so an error only drops the warning.
     let _ = colocated_members::warn(client, &spec.services, &changes).await;
     match &preview {
@@ -95,6 +52,97 @@ pub async fn deploy(
         None => seed_volumes::print_locations(client, &spec.name, &new_upload_volumes).await,
     }
     Ok(spec)
+}
+
+/// Prepares the volumes and the running tasks for the deployment.
+async fn copy_data(client: &Client, args: &DeployArgs, prepared: &mut PreparedDeployment) -> Result<()> {
+    let (spec, quiet) = (prepared.request.spec.clone().unwrap_or_default(), args.wait.quiet);
+    crate::published_ports::warn_of_unknown_addresses(client, &spec.services).await;
+    seed_volumes::fill_volumes(client, &spec, std::mem::take(&mut prepared.volume_seeds), quiet).await?;
+    copy_edits(client, std::mem::take(&mut prepared.edits), quiet).await?;
+    if let Some(copy) = prepared.data_copy.take() {
+        copy.run(client, &spec, quiet).await?;
+    }
+    up_options::set_stop_timeout(client, &args.stack_args.up, &prepared.changes).await?;
+    let deployed_paths: Vec<_> = prepared.direct_paths.extract_if(.., |it| it.is_deployed).collect();
+    fallback::store_files(client, &deployed_paths).await;
+    Ok(())
+}
+
+/// Sends the request, unless the stack is as requested already.
+async fn send(
+    client: &Client,
+    prepared: &PreparedDeployment,
+    keep_failed: bool,
+    reruns: bool,
+) -> Result<v1::Stack> {
+    let is_unchanged = prepared.is_unchanged && !reruns;
+    let stack =
+        match prepared.current.clone().filter(|it| is_unchanged && it.state() != v1::stack::State::Failed) {
+            Some(stack) => stack,
+            None => {
+                let request =
+                    v1::DeployStackRequest { dry_run: false, keep_failed, ..prepared.request.clone() };
+                client
+                    .stacks()
+                    .deploy(request)
+                    .await
+                    .map_err(deployment_failure)?
+                    .into_inner()
+                    .stack
+                    .unwrap_or_default()
+            }
+        };
+    fallback::store_files(client, &prepared.direct_paths).await;
+    Ok(stack)
+}
+
+/// Deploys as Compose does: waits until the containers have started or were created, whatever becomes of them.
+async fn start_containers(client: &Client, args: &DeployArgs, prepared: PreparedDeployment) -> Result<()> {
+    let v1::StackSpec { name, services, .. } = prepared.request.spec.clone().unwrap_or_default();
+    let (timeout, startup) = (args.wait.timeout, Startup::begin(client).await?);
+    let names: Vec<String> = services.iter().map(|spec| spec.name.clone()).collect();
+    let has_exited = startup::stop_exited(client, &name, &names, timeout).await?;
+    send(client, &prepared, true, has_exited).await?;
+    if args.stack_args.up.no_start {
+        let stopped: Vec<_> =
+            services.into_iter().filter(|spec| spec.stopped).map(|spec| spec.name).collect();
+        return startup::await_stop(client, &name, &stopped, timeout).await;
+    }
+    if args.wait.detach {
+        return Ok(());
+    }
+    let goal = StartGoal { services: names, until_healthy: args.wait_anyway, ..StartGoal::default() };
+    startup.finish(client, &name, &goal, timeout).await
+}
+
+/// Deploys, and follows the rollout until its result is known.
+async fn roll_out(
+    client: &Client,
+    DeployArgs { keep_failed, wait, .. }: &DeployArgs,
+    mut prepared: PreparedDeployment,
+    until: FollowUntil,
+    exited: ExitedServicePolicy,
+    started: Instant,
+) -> Result<()> {
+    let PreparedDeployment { request, current, changes, monitored_services, .. } = &mut prepared;
+    let requested = request.spec.clone().unwrap_or_default().services;
+    let supersedes_previous =
+        current.as_ref().is_some_and(|stack| stack.state() == v1::stack::State::Deploying);
+    let is_awaited = |name: &String| {
+        supersedes_previous || changes.iter().any(|it| it.kind == "service" && it.name == *name)
+    };
+    let until = if monitored_services.iter().any(is_awaited) { FollowUntil::MonitoringDone } else { until };
+    let reruns = match exited {
+        ExitedServicePolicy::Rerun => {
+            Reruns::plan(client, request, current.as_ref(), changes).await?.start(client, wait.quiet).await?
+        }
+        ExitedServicePolicy::Keep => Reruns::default(),
+    };
+    let stack = send(client, &prepared, *keep_failed, reruns.are_in_request).await?;
+    let rollout = Rollout { changes: &prepared.changes, supersedes_previous, until };
+    let follow = progress::follow(client, stack, &requested, &rollout, started, wait);
+    reruns.wait_with_rollout(client, follow, &requested, wait).await
 }
 
 /// Converts the error of a deployment. The managers abort it if the stack has changed since the dry run.

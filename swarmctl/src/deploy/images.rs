@@ -3,12 +3,15 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use swarm_compose::Project;
 use swarm_compose::cluster::{Build, Content, Stack};
 use swarm_docker::to_docker::{familiar_name, split_tag};
+use swarm_model::SystemFields;
+use swarm_proto::v1;
 use tempfile::NamedTempFile;
 
 use super::preview;
-use crate::cli::{BuildArgs, BuildSecret, BuildSsh, ProgressFormat, SecretSource};
+use crate::cli::{BuildArgs, BuildSecret, BuildSsh, ProgressFormat, SecretSource, StackSpecArgs};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
 use crate::image_build::{base_images, build_all, pin_base};
@@ -19,6 +22,53 @@ pub enum BuildPurpose<'a> {
     Store,
     /// A build for `stack plan`. It uses temporary tags, listed here, since moving real tags could update services.
     Plan(&'a mut Vec<String>),
+}
+
+/// Pins services to the stored image that a build would replace, where the user expects that image to run: in exact mode,
+/// and if `compose build` was given arguments that the files do not have. `--build` turns both off.
+pub async fn keep_existing(
+    client: &Client,
+    stack: &mut Stack,
+    args: &StackSpecArgs,
+    project: &Project,
+    quiet: bool,
+) {
+    let always_builds = |name: &String| {
+        let service = project.application.get("services").and_then(|services| services.get(name));
+        args.images.build || service.is_some_and(|it| it.text_of("pull_policy") == "build")
+    };
+    let (is_exact, mut kept) = (args.project.mode.is_exact(), BTreeMap::new());
+    for (name, member) in
+        stack.services.iter().filter(|(name, it)| it.build.is_some() && !always_builds(name))
+    {
+        let image = &member.spec.task.container.image.name;
+        let Some((digest, labels)) = stored_image(client, image).await else { continue };
+        match labels.build_arguments() {
+            _ if is_exact => {}
+            Some(_) if args.images.no_build => continue,
+            Some(_) if quiet => {}
+            Some(names) => eprintln!(
+                "{name} keeps its image, which was built with --build-arg {names}; to build it from the files: --build"
+            ),
+            None => continue,
+        }
+        kept.insert(with_default_tag(image), digest);
+    }
+    for member in stack.services.values_mut() {
+        let image = &mut member.spec.task.container.image;
+        if let Some((name, digest)) = kept.get_key_value(&with_default_tag(&image.name)) {
+            (image.name, member.build) = (format!("{name}@{digest}"), None);
+        }
+    }
+}
+
+/// Returns the digest and the labels of an image in the cluster's store.
+async fn stored_image(client: &Client, name: &str) -> Option<(String, BTreeMap<String, String>)> {
+    let found =
+        client.images().inspect(v1::InspectImageRequest { name: name.to_owned() }).await.ok()?.into_inner();
+    let mut config: serde_json::Value = serde_json::from_slice(&found.config).ok()?;
+    let labels = config.pointer_mut("/config/Labels").and_then(|it| serde_json::from_value(it.take()).ok());
+    Some((found.images.into_iter().next()?.digest, labels.unwrap_or_default()))
 }
 
 /// Builds the images and pins the services to their digests. Services with identical builds share one image.

@@ -11,7 +11,7 @@ use super::preview::{self, DataCopy, Reservation};
 use super::project::open_selected;
 use super::seed_volumes::edits::PendingEdits;
 use super::seed_volumes::{self, VolumeSeed, Volumes, Workspace};
-use super::{name_clash, refresh, request, run_mounts, secret_commands, traefik, up_options};
+use super::{name_clash, recreation, refresh, request, run_mounts, secret_commands, traefik, up_options};
 use crate::cli::{Pull, StackSpecArgs};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
@@ -23,12 +23,15 @@ pub struct PreparedDeployment {
     /// The deployed stack, or `None` if it does not exist yet.
     pub current: Option<v1::Stack>,
     pub changes: Vec<v1::Change>,
+    /// Whether the request need not be sent. Even an unchanged deployment renews the expiry of a preview.
+    pub is_unchanged: bool,
     pub volume_seeds: Vec<VolumeSeed>,
     pub edits: Vec<PendingEdits>,
     /// The names of the volumes that hold uploaded project paths, limited to new volumes unless the stack is new.
     pub new_upload_volumes: Vec<String>,
     pub direct_paths: Vec<DirectPath>,
     pub notes: Vec<cluster::Note>,
+    pub warnings: Vec<String>,
     /// The warning about Traefik labels that nothing serves.
     pub traefik_warning: Option<String>,
     /// Services whose file sets `update_config.monitor`.
@@ -67,6 +70,9 @@ pub async fn prepare(
     seed_volumes::check_still_uploadable(client, &stack, &volumes).await?;
     request::scale(&mut stack, &stack_args.scale)?;
     stack.apply_container_defaults();
+    if stack_args.project.mode.is_exact() {
+        stack.apply_exact_defaults().map_err(super::project::to_failure)?;
+    }
     up_options::apply(client, stack_args, &project, &mut stack).await?;
     older_managers::adapt_stack(client, &mut stack).await?;
     let reservation = match purpose {
@@ -100,22 +106,16 @@ async fn build_and_plan(
             .hint("deploy the whole preview first"));
     }
     let is_deployment = matches!(purpose, BuildPurpose::Deployment);
+    images::keep_existing(client, &mut stack, stack_args, &project, quiet).await;
     if !stack_args.images.no_build {
         images::build(client, &mut stack, purpose, quiet).await?;
     }
-    if stack_args.force_recreate {
-        force_recreate(client, &mut stack, services).await?;
-    }
-    if !host_paths.remounted_services.is_empty() {
-        force_recreate(client, &mut stack, &host_paths.remounted_services).await?;
-    }
+    force_recreate(client, &mut stack, stack_args, services, &host_paths.remounted_services).await?;
     let mut request = dry_run_request(stack_args, services, &project, &mut stack);
-    let response =
-        request::dry_run(client, &mut stack, &mut request, stack_args.images.pull, &volumes).await?;
+    let response = plan(client, stack_args, &mut stack, &mut request, &volumes).await?;
     if is_deployment && project.preview.is_some() {
         preview::check_not_removed(&project.project_name, response.stack.as_ref())?;
     }
-    response.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     // The version makes the deployment fail if the stack has changed since the dry run.
     request.version = response.stack.as_ref().and_then(|stack| stack.meta).map_or(0, |meta| meta.version);
     let spec = request.spec.as_ref().expect("it was just put there");
@@ -137,6 +137,7 @@ async fn build_and_plan(
     Ok(PreparedDeployment {
         request,
         current: response.stack,
+        is_unchanged: response.changes.is_empty() && volume_seeds.is_empty() && project.preview.is_none(),
         changes: response.changes,
         volume_seeds,
         edits,
@@ -145,9 +146,27 @@ async fn build_and_plan(
         monitored_services: monitored_services(&project, &stack),
         traefik_warning: traefik::unserved_labels_warning(client, &project, &stack).await?,
         notes: stack.notes,
+        warnings: response.warnings,
         preview: project.preview,
         data_copy,
     })
+}
+
+/// Completes `request`, and returns the result of its dry run.
+async fn plan(
+    client: &Client,
+    stack_args: &StackSpecArgs,
+    stack: &mut cluster::Stack,
+    request: &mut v1::DeployStackRequest,
+    volumes: &Volumes,
+) -> Result<v1::DeployStackResponse> {
+    let response = request::dry_run(client, stack, request, stack_args.images.pull, volumes).await?;
+    if !recreation::adjust(client, &stack_args.up, stack, request, &response.changes).await? {
+        return Ok(response);
+    }
+    let adjusted = client.stacks().deploy(request.clone()).await?.into_inner();
+    let warnings = if stack_args.up.no_recreate { adjusted.warnings } else { response.warnings };
+    Ok(v1::DeployStackResponse { warnings, ..adjusted })
 }
 
 /// Returns a request whose spec has no objects yet.
@@ -191,15 +210,30 @@ fn add_origin_labels(stack: &mut cluster::Stack, origin: &str) {
     }
 }
 
-/// Forces the replacement of all tasks of `services`.
+/// Forces the replacement of the tasks that the flags select, and of the `remounted` services.
 ///
-/// An empty list selects all services except scheduled jobs, which a forced update would run immediately.
-async fn force_recreate(client: &Client, stack: &mut cluster::Stack, services: &[String]) -> Result<()> {
-    let specs: Vec<_> = client.list_service_specs().await?;
-    let is_selected = |name: &String, member: &cluster::StackService| match services {
-        [] => member.spec.schedule.is_none(),
-        named => named.contains(member.pre_start_of.as_ref().unwrap_or(name)),
+/// A scheduled job is selected only by its name, because a forced update runs it immediately.
+async fn force_recreate(
+    client: &Client,
+    stack: &mut cluster::Stack,
+    stack_args: &StackSpecArgs,
+    named: &[String],
+    remounted: &[String],
+) -> Result<()> {
+    let is_selected = |name: &String, member: &cluster::StackService| {
+        let (name, is_unscheduled) =
+            (member.pre_start_of.as_ref().unwrap_or(name), member.spec.schedule.is_none());
+        let is_forced = match named {
+            [] => stack_args.force_recreate && is_unscheduled,
+            _ if named.contains(name) => stack_args.force_recreate,
+            _ => stack_args.up.recreates_dependencies && is_unscheduled,
+        };
+        is_forced || remounted.contains(name)
     };
+    if !stack.services.iter().any(|(name, member)| is_selected(name, member)) {
+        return Ok(());
+    }
+    let specs = client.list_service_specs().await?;
     for (_, member) in stack.services.iter_mut().filter(|(name, member)| is_selected(name, member)) {
         let current = specs.iter().find(|spec| spec.name == member.spec.name);
         let forced = current.and_then(|spec| spec.task.as_ref()).map_or(0, |task| task.force_update);

@@ -10,6 +10,7 @@ use super::seed_volumes;
 use super::seed_volumes::edits::copy_edits;
 use crate::cli::{StackSpecArgs, WaitArgs};
 use crate::client::Client;
+use crate::containers::startup::{self, StartGoal, Startup};
 use crate::failure::{Failure, Result};
 use crate::services::reruns::{self, Reruns};
 
@@ -43,10 +44,11 @@ pub async fn deploy_prerequisites(
     if !with_dependencies {
         spec.services.clear();
     }
-    let has_dependencies = !spec.services.is_empty();
     detach_anonymous_volumes(&mut own, &spec.volumes);
     // Dry-run first: a changed secret or config would also update other running services, which is rejected.
-    let changes = client.stacks().deploy(request.clone()).await?.into_inner().changes;
+    let v1::DeployStackResponse { changes, warnings, .. } =
+        client.stacks().deploy(request.clone()).await?.into_inner();
+    warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     let dependencies = request.spec.as_ref().map_or(&[][..], |spec| &spec.services);
     let is_other = |change: &&v1::Change| {
         change.kind == "service" && dependencies.iter().all(|dependency| dependency.name != change.name)
@@ -60,23 +62,59 @@ pub async fn deploy_prerequisites(
     }
     seed_volumes::fill_volumes(client, &full_spec, volume_seeds, wait.quiet).await?;
     copy_edits(client, edits, true).await?;
-    Reruns::plan(client, &mut request, current.as_ref(), &changes).await?.start(client, wait.quiet).await?;
     request.dry_run = false;
-    let response = client.stacks().deploy(request).await?.into_inner();
-    let stack = response.stack.unwrap_or_default();
-    // Do not wait for an unchanged stack that failed earlier, because the one-off command may be the repair.
-    if has_dependencies && !(response.changes.is_empty() && stack.state() == v1::stack::State::Failed) {
+    if stack_args.project.mode.is_exact() {
+        let conditions = if with_dependencies { own.depends_on.clone() } else { Vec::new() };
+        start_dependencies(client, request, conditions, wait).await?;
+    } else {
+        Reruns::plan(client, &mut request, current.as_ref(), &changes)
+            .await?
+            .start(client, wait.quiet)
+            .await?;
         let until =
             if monitored_services.is_empty() { FollowUntil::Settled } else { FollowUntil::MonitoringDone };
-        let rollout = Rollout { changes: &response.changes, supersedes_previous: false, until };
-        progress::await_rollout(client, stack, &rollout, wait).await?;
-    }
-    if has_dependencies {
-        reruns::await_dependencies(client, &own, wait).await?;
+        roll_out_dependencies(client, request, &own, until, wait).await?;
     }
     use_deployed_files(client, &mut own).await?;
     seed_volumes::print_locations(client, &full_spec.name, &new_upload_volumes).await;
     Ok(own)
+}
+
+async fn roll_out_dependencies(
+    client: &Client,
+    request: v1::DeployStackRequest,
+    own: &v1::ServiceSpec,
+    until: FollowUntil,
+    wait: &WaitArgs,
+) -> Result<()> {
+    let has_dependencies = request.spec.as_ref().is_some_and(|spec| !spec.services.is_empty());
+    let response = client.stacks().deploy(request).await?.into_inner();
+    let stack = response.stack.unwrap_or_default();
+    if !has_dependencies {
+        return Ok(());
+    }
+    // Do not wait for an unchanged stack that failed earlier, because the one-off command may be the repair.
+    if !(response.changes.is_empty() && stack.state() == v1::stack::State::Failed) {
+        let rollout = Rollout { changes: &response.changes, supersedes_previous: false, until };
+        progress::await_rollout(client, stack, &rollout, wait).await?;
+    }
+    reruns::await_dependencies(client, own, wait).await
+}
+
+/// Starts the dependencies as `up -d` does in exact mode, and waits for the `conditions` on them.
+async fn start_dependencies(
+    client: &Client,
+    request: v1::DeployStackRequest,
+    conditions: Vec<v1::Dependency>,
+    wait: &WaitArgs,
+) -> Result<()> {
+    let v1::StackSpec { name, services, .. } = request.spec.clone().unwrap_or_default();
+    let services = services.into_iter().map(|spec| spec.name).collect();
+    let (goal, startup) =
+        (StartGoal { services, conditions, until_healthy: false }, Startup::begin(client).await?);
+    startup::stop_exited(client, &name, &goal.services, wait.timeout).await?;
+    client.stacks().deploy(v1::DeployStackRequest { keep_failed: true, ..request }).await?;
+    startup.finish(client, &name, &goal, wait.timeout).await
 }
 
 /// Pins the secrets and configs of the spec `own` to the versions that its deployed service uses, if any.

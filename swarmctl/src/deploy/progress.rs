@@ -86,6 +86,12 @@ pub async fn follow(
     }
     show_addresses(client, &stack, &services, &urls).await?;
     let (count, seconds) = (stack.services.len(), started.elapsed().as_secs_f64());
+    let is_idle = |service: &v1::Service| service.running_tasks == 0 && !service.asleep;
+    let state = if !services.is_empty() && services.iter().all(is_idle) {
+        "deployed, and no task runs"
+    } else {
+        "running"
+    };
     let services = if count == 1 { "1 service".to_owned() } else { format!("{count} services") };
     if rollout.changes.is_empty() {
         eprintln!("{name} is up to date: {services}   {seconds:.1} s");
@@ -98,7 +104,7 @@ pub async fn follow(
     } else {
         format!("swarmctl stack rm {name}")
     };
-    eprintln!("{name} is running: {services}   {seconds:.1} s   undo: {undo}");
+    eprintln!("{name} is {state}: {services}   {seconds:.1} s   undo: {undo}");
     if stack.state() == State::Deploying {
         eprintln!("the new tasks are still monitored for failures; check the result with: swarmctl stack ls");
     }

@@ -1,13 +1,19 @@
 //! Loads the local Compose files.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::path::Path;
+use std::sync::{Mutex, OnceLock};
 
 use swarm_compose::{LoadOptions, MAX_FILE_BYTES, PreviewOptions, Project, text_file};
 
 use crate::cli::ProjectArgs;
 use crate::failure::{Failure, Result};
+
+/// One command may load the project several times, but can read stdin only once and warns only once.
+static STDIN: OnceLock<String> = OnceLock::new();
+static REPORTED_VARIABLES: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
 /// Loads the Compose project that `args` selects, and warns about unset variables.
 pub fn open(args: &ProjectArgs) -> Result<Project> {
@@ -32,7 +38,8 @@ pub fn open(args: &ProjectArgs) -> Result<Project> {
         preview: preview_options(args)?,
     };
     let project = swarm_compose::open(&request, &LocalDisk).map_err(to_failure)?;
-    for name in &project.unset_variables {
+    let is_new = |name: &&String| REPORTED_VARIABLES.lock().is_ok_and(|mut all| all.insert((*name).clone()));
+    for name in project.unset_variables.iter().filter(is_new) {
         eprintln!("warning: the variable {name} is not set; using an empty string");
     }
     Ok(project)
@@ -59,7 +66,11 @@ struct LocalDisk;
 impl swarm_compose::Files for LocalDisk {
     fn read(&self, path: &str) -> io::Result<String> {
         match path {
-            "-" => text_file::read(io::stdin(), MAX_FILE_BYTES),
+            "-" => match STDIN.get() {
+                Some(text) => Ok(text.clone()),
+                None => text_file::read(io::stdin(), MAX_FILE_BYTES)
+                    .map(|text| STDIN.get_or_init(|| text).clone()),
+            },
             path => text_file::read(File::open(path)?, MAX_FILE_BYTES),
         }
     }
@@ -75,8 +86,8 @@ pub fn open_selected(args: &ProjectArgs, services: &[String]) -> Result<swarm_co
     let mut project = open(args)?;
     let activates_profile = services.iter().any(|name| project.disabled_services.contains_key(name));
     project.select(services).map_err(to_failure)?;
-    // Reload with the new profiles, as the first load skipped inactive services' files. Stdin cannot be reread.
-    if activates_profile && !args.file.iter().any(|file| file == "-") {
+    // Reload with the new profiles, as the first load skipped inactive services' files.
+    if activates_profile {
         project = open(&ProjectArgs { profile: project.active_profiles, ..args.clone() })?;
         project.select(services).map_err(to_failure)?;
     }

@@ -29,13 +29,23 @@ pub async fn restart(
     names: &[String],
     wait: &WaitArgs,
 ) -> Result<()> {
+    restart::restart(client, &before_restart(client, project, names, wait).await?, wait).await
+}
+
+/// Refreshes the mounted files of the named services. Returns the services whose tasks that has not replaced.
+pub async fn before_restart(
+    client: &Client,
+    project: &ProjectArgs,
+    names: &[String],
+    wait: &WaitArgs,
+) -> Result<Vec<String>> {
     let RefreshOutcome { replaced_services, uploads } = refresh(client, project, names, wait).await?;
     replaced_services.iter().for_each(|name| println!("{name}"));
     // Only warn if the new files do not arrive: the task may be hung, and the restart must still go ahead.
     if let Err(failure) = files::await_delivery(client, &uploads, &replaced_services).await {
         eprintln!("warning: {}", failure.to_one_line());
     }
-    restart::restart(client, &names_except(names, &replaced_services), wait).await
+    Ok(names_except(names, &replaced_services))
 }
 
 /// Sends `signal` to the named services. SIGHUP is sent only after their tasks have the refreshed files.
@@ -157,8 +167,7 @@ fn uses_uploads(spec: &v1::ServiceSpec, volumes: &Volumes) -> bool {
 
 /// Opens the current Compose project and drops the `specs` of other stacks. `None` if no spec came from it.
 fn open_origin_project(args: &ProjectArgs, specs: &mut Vec<v1::ServiceSpec>) -> Result<Option<Project>> {
-    // A Compose file on stdin (`-f -`) cannot be read a second time, so no files are refreshed.
-    if specs.is_empty() || args.file.iter().any(|file| file == "-") {
+    if specs.is_empty() {
         return Ok(None);
     }
     let project = match project::open(args) {

@@ -8,6 +8,7 @@ use super::{change_text, note_filter};
 
 /// Prints the changes, notes and warnings of a deployment that is about to start.
 pub fn print_summary(prepared: &mut PreparedDeployment, quiet: bool) {
+    prepared.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     let PreparedDeployment { request, current, changes, volume_seeds, notes, traefik_warning, .. } = prepared;
     let name = request.spec.as_ref().map_or("", |spec| &spec.name);
     let current = current.as_ref().filter(|stack| stack.preview.is_none() || !stack.services.is_empty());

@@ -23,22 +23,19 @@ pub async fn apply(
     if args.images.pull != Pull::Always {
         pulled_images::apply(client, stack).await?;
     }
-    if let Some(name) = options.exit_code_service.as_ref().filter(|name| !stack.services.contains_key(*name))
-    {
+    if let Some((flag, name)) = options.named_services.iter().find(|it| !stack.services.contains_key(&it.1)) {
         let available: Vec<&str> = stack.services.keys().map(String::as_str).collect();
-        return Err(Failure::failed(format!(
-            "--exit-code-from: service {name:?} is not among the services to start"
-        ))
-        .hint(format!("available services: {}", available.join(", "))));
+        return Err(Failure::failed(format!("{flag}: service {name:?} is not among the services to start"))
+            .hint(format!("available services: {}", available.join(", "))));
     }
-    if !options.no_deps && !options.is_foreground {
+    if !options.no_deps && !options.expects_exits {
         return Ok(());
     }
     let tasks = client.list_tasks().await?;
     if options.no_deps {
         skip_unmet_dependencies(stack, &tasks);
     }
-    if options.is_foreground {
+    if options.expects_exits {
         disable_retries(project, stack, &tasks);
     }
     Ok(())

@@ -4,9 +4,15 @@ use swarm_model::{Template, TemplateError};
 
 use crate::failure::{Failure, Result};
 
+pub const LABEL_METHOD: &str = ".Label \"";
+/// The field in which a template that calls [`LABEL_METHOD`] needs the labels.
+pub const LABELS_FIELD: &str = "LabelMap";
+
 /// Parses a template. The error gives the position of the mistake.
 pub fn compile(text: &str) -> std::result::Result<Template, String> {
-    Template::parse(&expand_escapes(text)).map_err(|error| error.to_string())
+    // Docker's rows have the method `Label`, which a JSON value cannot have.
+    let text = text.replace(LABEL_METHOD, &format!("index .{LABELS_FIELD} \""));
+    Template::parse(&expand_escapes(&text)).map_err(|error| error.to_string())
 }
 
 /// Expands the template. Fails if it uses an unknown field or an operation that a value does not support.

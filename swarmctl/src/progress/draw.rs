@@ -100,7 +100,13 @@ impl ProgressDisplay {
                 let nodes = if nodes.len() > 5 { format!("{} nodes", nodes.len()) } else { nodes.join(" ") };
                 let replicas = progress.replicas();
                 let ports = describe_ports(&progress.service.ports);
-                let label = if progress.is_job() { "completed" } else { "running" };
+                let exited = progress.slots().into_iter().flatten().filter(|task| task.has_ended()).count();
+                let label = match exited {
+                    _ if progress.is_job() => "completed".to_owned(),
+                    0 => "running".to_owned(),
+                    _ if exited >= progress.done_count() => "exited".to_owned(),
+                    _ => format!("started, {exited} exited"),
+                };
                 eprintln!(
                     "{name}  {}/{replicas} {label}   {nodes}   {seconds:.1} s{ports}",
                     progress.done_count()

@@ -45,6 +45,25 @@ pub async fn restart(client: &Client, names: &[String], wait: &WaitArgs) -> Resu
     Ok(())
 }
 
+/// Restarts the service's containers, and returns when each has started again, ready or not.
+pub async fn restart_containers(client: &Client, service: &v1::Service, timeout: Duration) -> Result<()> {
+    let wait = WaitArgs { detach: false, quiet: true, timeout };
+    let tasks = restartable_tasks(client, service).await?;
+    if tasks.is_empty() {
+        return super::reruns::run_again(client, service.name()).await.map(drop);
+    }
+    for before in &tasks {
+        task_stream::send_request(client, before.id.clone(), What::Restart(v1::RestartTask {})).await?;
+        let is_old = |task: &v1::Task| {
+            let (now, earlier) = (task.container_restarts(), before.container_restarts());
+            let is_between_runs = now.is_waiting && now.last_exit_code.is_none();
+            task.id == before.id && (now == earlier || is_between_runs)
+        };
+        wait_for_exit(client, service, is_old, &wait).await?;
+    }
+    Ok(())
+}
+
 /// Returns the service's current tasks if all have a container that can restart in place, otherwise an empty list.
 async fn restartable_tasks(client: &Client, service: &v1::Service) -> Result<Vec<v1::Task>> {
     let in_place = |spec: &v1::ServiceSpec| {

@@ -102,3 +102,8 @@ fn pre_start_container(node: &Node, service: &ContainerSpec) -> ContainerSpec {
         ..ContainerSpec::new(ImageRef::default())
     }
 }
+
+/// Returns the service whose step the job `name` would be, or `name` if it is no such job's name.
+pub fn owner(name: &str) -> &str {
+    name.rsplit_once("-pre-start-").map_or(name, |(service, _)| service)
+}

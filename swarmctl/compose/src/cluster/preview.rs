@@ -29,6 +29,7 @@ pub fn derive(stack: &mut Stack, project: &Project, preview: &Preview) -> Result
     let Stack {
         project: _,
         stated_storage: _,
+        tasks_at_other_count: _,
         services,
         notes,
         files,

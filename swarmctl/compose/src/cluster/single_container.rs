@@ -17,9 +17,13 @@ impl Stack {
     /// Applies the defaults of a Compose container to services with one replica. Call it when the replica counts are final.
     pub fn apply_container_defaults(&mut self) {
         for (name, member) in &mut self.services {
-            if let Some(source) = self.mount_sources.get(name) {
-                apply_defaults(&source.node, &mut member.spec);
-            }
+            let (Some(source), true) = (self.mount_sources.get(name), has_fixed_count(&member.spec)) else {
+                continue;
+            };
+            let mut other = member.spec.clone();
+            let spec = if is_single_replica(&member.spec) { &mut member.spec } else { &mut other };
+            apply_defaults(&source.node, spec);
+            self.tasks_at_other_count.insert(other.name, other.task);
         }
         self.pin_bind_mount_readers();
     }
@@ -55,11 +59,13 @@ fn is_single_replica(spec: &ServiceSpec) -> bool {
     spec.mode == (ServiceMode::Replicated { replicas: 1 }) && spec.autoscale.is_none()
 }
 
+/// Whether only the Compose files and the command line set the number of replicas.
+pub(super) fn has_fixed_count(spec: &ServiceSpec) -> bool {
+    matches!(spec.mode, ServiceMode::Replicated { .. }) && spec.autoscale.is_none()
+}
+
 /// Applies the defaults to one service. `node` is its Compose definition, whose keys are already applied to `spec`.
-fn apply_defaults(node: &Node, spec: &mut ServiceSpec) {
-    if !is_single_replica(spec) {
-        return;
-    }
+pub(super) fn apply_defaults(node: &Node, spec: &mut ServiceSpec) {
     let deploy = |key| node.get("deploy").and_then(|deploy| deploy.get(key));
     let restart_policy = deploy("restart_policy");
     if restart_policy.is_none() {

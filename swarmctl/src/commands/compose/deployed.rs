@@ -1,60 +1,147 @@
 //! Finds the deployed services and tasks of a Compose project by their names in the files.
 
+use std::collections::BTreeSet;
+
+use swarm_compose::Project;
+use swarm_compose::cluster::pre_start_owner;
 use swarm_proto::v1;
 
-use crate::cli::ProjectArgs;
+use crate::cli::{ContainerStatus, ProjectArgs};
 use crate::client::Client;
 use crate::commands::exec;
-use crate::deploy::resolve_name;
+use crate::containers::{Container, ProjectState, is_one_off};
+use crate::deploy::{name_clash, project, resolve_name, seed_volumes};
 use crate::failure::{Failure, Result};
 
+/// The services that a command applies to.
 pub struct DeployedServices {
-    /// The prefix of the services' full names: the project name followed by `_`.
-    pub prefix: String,
-    pub services: Vec<v1::Service>,
+    pub state: ProjectState,
+    /// In exact mode, the files reduced to the named services and their dependencies, if Compose would read them.
+    pub files: Option<Project>,
+    /// The short names of the selected services. `None` selects all.
+    selected: Option<BTreeSet<String>>,
+    is_exact: bool,
 }
 
 impl DeployedServices {
     /// Finds the services with the short `names`, or all if `names` is empty. An undeployed project has no services.
-    pub async fn find(client: &Client, project: &ProjectArgs, names: &[String]) -> Result<Self> {
-        let stack = resolve_name(client, project.project_name.clone(), project).await?;
-        let prefix = format!("{stack}_");
-        let mut services = client.list_services().await?;
-        services.retain(|service| {
-            service
-                .spec
-                .as_ref()
-                .is_some_and(|spec| spec.labels.get(swarm_model::Stack::LABEL) == Some(&stack))
-        });
-        let is_named = |service: &v1::Service, name: &String| {
-            service.spec.as_ref().is_some_and(|spec| spec.name.strip_prefix(&prefix) == Some(name))
+    ///
+    /// In native mode, a name must be deployed. In exact mode, it must be in the files, and only the services of their
+    /// active profiles are selected.
+    pub async fn find(client: &Client, args: &ProjectArgs, names: &[String]) -> Result<Self> {
+        let is_exact = args.mode.is_exact();
+        let files = if is_exact { open_files(args, names)? } else { None };
+        let stack = match &files {
+            Some(files) if args.preview.is_none() => {
+                name_clash::check_origin(client, files, &seed_volumes::list_volumes(client).await?).await?;
+                files.project_name.clone()
+            }
+            None if is_exact => resolve_name(client, stated_name(args), args).await?,
+            Some(_) | None => resolve_name(client, args.project_name.clone(), args).await?,
         };
-        if let Some(name) = names.iter().find(|name| !services.iter().any(|service| is_named(service, name)))
+        let state = ProjectState::fetch(client, &stack).await?;
+        if let Some(name) =
+            names.iter().find(|name| !is_exact && state.service(&format!("{stack}_{name}")).is_none())
         {
             return Err(Failure::failed(format!("service {name:?} not found in stack {stack}"))
                 .hint("swarmctl compose ps --all --services lists the deployed services"));
         }
-        services.retain(|service| names.is_empty() || names.iter().any(|name| is_named(service, name)));
-        Ok(Self { prefix, services })
+        let selected = match names {
+            [] => files.as_ref().map(service_names),
+            _ => Some(names.iter().cloned().collect()),
+        };
+        Ok(Self { state, files, selected, is_exact })
     }
 
-    pub async fn tasks(&self, client: &Client) -> Result<Vec<v1::Task>> {
-        let mut tasks = Vec::new();
-        for service in &self.services {
-            tasks.extend(client.tasks_of(&service.id).await?);
+    /// Like [`Self::find`], but ignores whether the files have the services.
+    pub async fn find_in_cluster(client: &Client, args: &ProjectArgs, names: &[String]) -> Result<Self> {
+        if !args.mode.is_exact() {
+            return Self::find(client, args, names).await;
         }
-        Ok(tasks)
+        let selected = (!names.is_empty()).then(|| names.iter().cloned().collect());
+        Ok(Self { selected, ..Self::find(client, args, &[]).await? })
+    }
+
+    /// Selects the dependencies of the named services too, if the files were read.
+    pub fn with_dependencies(self) -> Self {
+        Self { selected: self.files.as_ref().map(service_names).or(self.selected), ..self }
+    }
+
+    pub fn select_all(&mut self) {
+        self.selected = None;
+    }
+
+    pub fn is_selected(&self, service: &v1::Service) -> bool {
+        let name = self.state.short_name(service);
+        let is_step_of = |names: &BTreeSet<String>| self.is_exact && names.contains(pre_start_owner(name));
+        self.selected.as_ref().is_none_or(|names| names.contains(name) || is_step_of(names))
+    }
+
+    /// Returns the selected services of the stack.
+    pub fn services(&self) -> impl Iterator<Item = &v1::Service> {
+        self.state.services.iter().filter(|service| !is_one_off(service) && self.is_selected(service))
+    }
+
+    /// Returns the containers of the selected services, including their one-off containers.
+    pub fn containers(&self) -> Vec<Container<'_>> {
+        self.state.containers().into_iter().filter(|it| self.is_selected(it.service)).collect()
+    }
+
+    pub fn tasks(&self) -> Vec<v1::Task> {
+        self.services().flat_map(|service| self.state.tasks_of(service)).cloned().collect()
+    }
+
+    /// Returns the full names of the selected services. In native mode, it is an error if there are none.
+    pub fn full_names(&self) -> Result<Vec<String>> {
+        let names: Vec<String> = self.services().map(|service| service.name().to_owned()).collect();
+        if names.is_empty() && !self.is_exact {
+            return Err(
+                Failure::failed(format!("stack {} has no services", self.state.stack)).hint("swarmctl up")
+            );
+        }
+        Ok(names)
+    }
+
+    /// Returns the full names of the services that the files no longer have, and of the one-off containers that exited.
+    pub fn orphans(&self, files: &Project) -> Vec<String> {
+        let is_declared = |name: &str| {
+            let service = pre_start_owner(name);
+            files
+                .entries("services")
+                .chain(&files.disabled_services)
+                .any(|(it, _)| it == name || it == service)
+        };
+        let is_orphan = |service: &&v1::Service| match is_one_off(service) {
+            true => self.state.containers_of(service).iter().all(|it| it.status == ContainerStatus::Exited),
+            false => !is_declared(self.state.short_name(service)),
+        };
+        self.state.services.iter().filter(is_orphan).map(|service| service.name().to_owned()).collect()
     }
 }
 
-/// Returns the full names of the selected services. Fails if there are none.
-pub async fn full_names(client: &Client, project: &ProjectArgs, names: &[String]) -> Result<Vec<String>> {
-    let DeployedServices { prefix, services } = DeployedServices::find(client, project, names).await?;
-    if services.is_empty() {
-        let stack = prefix.strip_suffix('_').unwrap_or(&prefix);
-        return Err(Failure::failed(format!("stack {stack} has no services")).hint("swarmctl up"));
+fn service_names(files: &Project) -> BTreeSet<String> {
+    files.entries("services").map(|(name, _)| name.clone()).collect()
+}
+
+fn stated_name(args: &ProjectArgs) -> Option<String> {
+    args.project_name
+        .clone()
+        .or_else(|| std::env::var("COMPOSE_PROJECT_NAME").ok().filter(|name| !name.is_empty()))
+}
+
+/// As Compose, reads no files after `-p` without `-f`, and does without them if `COMPOSE_PROJECT_NAME` is set.
+fn open_files(args: &ProjectArgs, names: &[String]) -> Result<Option<Project>> {
+    if args.project_name.is_some() && args.file.is_empty() {
+        return Ok(None);
     }
-    Ok(services.into_iter().filter_map(|service| Some(service.spec?.name)).collect())
+    match project::open_selected(args, names) {
+        Err(_)
+            if args.project_name.is_none() && stated_name(args).is_some() && project::open(args).is_err() =>
+        {
+            Ok(None)
+        }
+        opened => opened.map(Some),
+    }
 }
 
 /// Returns one running task per replica, ordered by slot. Waits for a starting service, and fails if no task runs.
@@ -64,9 +151,15 @@ pub async fn running_tasks(
     service: &str,
     index: Option<u32>,
 ) -> Result<Vec<v1::Task>> {
-    let deployed = DeployedServices::find(client, project, &[service.to_owned()]).await?;
-    exec::await_replica(client, &format!("{}{service}", deployed.prefix), index).await;
-    let mut tasks = deployed.tasks(client).await?;
+    let mut deployed = DeployedServices::find_in_cluster(client, project, &[service.to_owned()]).await?;
+    let stack = deployed.state.stack.clone();
+    exec::await_replica(client, &format!("{stack}_{service}"), index).await;
+    deployed.state = ProjectState::fetch(client, &stack).await?;
+    let mut tasks = deployed.tasks();
+    // Compose falls back to a one-off container of the service.
+    if tasks.iter().all(|task| !task.has_container()) && index.is_none() && deployed.is_exact {
+        tasks = deployed.containers().iter().filter_map(|it| it.task).cloned().collect();
+    }
     tasks.retain(|it| it.has_container() && index.is_none_or(|slot| slot == it.slot));
     // A task that is shutting down counts only if there is no other.
     let should_run = |task: &v1::Task| task.desired() == v1::DesiredState::Running;

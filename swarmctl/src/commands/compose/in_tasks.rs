@@ -1,4 +1,4 @@
-//! `compose exec|cp|top|port`: the commands that need running tasks.
+//! `compose exec|attach|cp|export|top|stats|port`: the commands that need running tasks.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::process::ExitCode;
@@ -7,10 +7,14 @@ use swarm_model::PortMode;
 use swarm_proto::v1;
 
 use super::deployed::{DeployedServices, running_tasks};
-use crate::cli::{ComposeCopyArgs, ComposePortArgs, CopyArgs, ExecArgs, ProjectArgs};
+use crate::cli::{
+    AttachArgs, ComposeCopyArgs, ComposeExportArgs, ComposePortArgs, ComposeStatsArgs, CopyArgs, ExecArgs,
+    ProjectArgs, StatsArgs,
+};
 use crate::client::Client;
 use crate::commands::exec::{self, stats};
 use crate::commands::{cp, for_each_name, node};
+use crate::containers::Container;
 use crate::failure::{Failure, Result};
 use crate::output::Format;
 use crate::{published_ports, services};
@@ -19,11 +23,49 @@ pub async fn exec(
     client: &Client,
     project: &ProjectArgs,
     index: Option<u32>,
+    detach: bool,
     args: ExecArgs,
 ) -> Result<ExitCode> {
     let task = running_tasks(client, project, &args.task, index).await?.remove(0);
+    if detach {
+        return exec::exec_detached(
+            client,
+            ExecArgs { task: task.id, interactive: Some(false), tty: false, ..args },
+        )
+        .await;
+    }
     let tty = !args.no_tty && exec::is_on_terminal();
-    exec::exec(client, ExecArgs { task: task.id, interactive: true, tty, ..args }).await
+    exec::exec(client, ExecArgs { task: task.id, interactive: args.interactive.or(Some(true)), tty, ..args })
+        .await
+}
+
+pub async fn attach(
+    client: &Client,
+    project: &ProjectArgs,
+    index: Option<u32>,
+    args: AttachArgs,
+) -> Result<ExitCode> {
+    let task = running_tasks(client, project, &args.task, index).await?.remove(0);
+    exec::attach(client, AttachArgs { task: task.id, ..args }).await
+}
+
+pub async fn export(client: &Client, project: &ProjectArgs, args: ComposeExportArgs) -> Result<()> {
+    let task = running_tasks(client, project, &args.service, args.index).await?.remove(0);
+    cp::export_file_system(client, &task.id, args.output).await
+}
+
+pub async fn stats(client: &Client, project: &ProjectArgs, args: ComposeStatsArgs) -> Result<()> {
+    let deployed = DeployedServices::find_in_cluster(client, project, &args.services).await?;
+    let running = deployed.containers().into_iter().filter(Container::is_up).filter_map(|it| it.task);
+    let targets: Vec<String> = running.map(|task| task.id.clone()).collect();
+    if targets.is_empty() {
+        return Ok(());
+    }
+    stats::stats(
+        client,
+        StatsArgs { targets, connections: false, no_stream: args.no_stream, format: args.format.format },
+    )
+    .await
 }
 
 /// Runs `compose cp`. As in Compose, it copies from the first replica, or to all replicas.
@@ -55,7 +97,7 @@ pub async fn copy(client: &Client, project: &ProjectArgs, args: ComposeCopyArgs)
 }
 
 pub async fn top(client: &Client, project: &ProjectArgs, services: &[String]) -> Result<()> {
-    let mut tasks = DeployedServices::find(client, project, services).await?.tasks(client).await?;
+    let mut tasks = DeployedServices::find_in_cluster(client, project, services).await?.tasks();
     tasks.retain(|it| it.has_container() && !it.container_restarts().is_waiting);
     tasks.sort_by(|one, other| (&one.service_name, one.slot).cmp(&(&other.service_name, other.slot)));
     let ids: Vec<String> = tasks.iter().map(|task| task.id.clone()).collect();

@@ -1,4 +1,4 @@
-//! `compose ps|images|ls`: lists of tasks, of their images and of projects.
+//! `compose images|volumes|ls`: lists of a project's images and volumes, and of projects.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,48 +8,35 @@ use swarm_model::{Stack, SystemFields};
 use swarm_proto::v1;
 
 use super::deployed::DeployedServices;
-use crate::cli::{ComposeImagesArgs, ComposeLsArgs, ProjectArgs, PsArgs};
+use crate::cli::{ComposeImagesArgs, ComposeLsArgs, ContainerStatus, ProjectArgs};
 use crate::client::Client;
-use crate::commands::task;
+use crate::commands::stack::removal::volumes_of;
+use crate::compose_mode::ComposeMode;
+use crate::containers::{Container, ProjectState, is_one_off};
 use crate::failure::Result;
 use crate::output::{ANY_VALUE, Format, Row, filter, format_size, print, short_id};
 
-pub async fn list_tasks(
-    client: &Client,
-    deployed: &DeployedServices,
-    names_only: bool,
-    args: &PsArgs,
-) -> Result<()> {
-    let tasks = deployed.tasks(client).await?;
-    if !names_only {
-        return task::ps(client, tasks, args).await;
-    }
-    let shown = tasks.iter().filter(|task| args.all || task.has_container());
-    let names: BTreeSet<_> = shown.map(|task| task.service_name.as_str()).collect();
-    for name in names {
-        println!("{}", name.strip_prefix(&deployed.prefix).unwrap_or(name));
-    }
-    Ok(())
-}
-
 /// Prints one row per replica, from its running or newest task.
 pub async fn list_images(client: &Client, project: &ProjectArgs, args: &ComposeImagesArgs) -> Result<()> {
-    let mut tasks = DeployedServices::find(client, project, &args.services).await?.tasks(client).await?;
-    tasks.retain(|task| task.desired() != v1::DesiredState::Remove);
-    tasks.sort_by_key(|task| (task.has_container(), task.meta.map(|meta| meta.created_at)));
-    let newest: BTreeMap<_, _> = tasks.iter().map(|task| ((&task.service_name, task.slot), task)).collect();
+    let deployed = DeployedServices::find_in_cluster(client, project, &args.services).await?;
     // Listed tasks have no specs, so each task is fetched.
     let mut replicas = Vec::new();
-    for task in newest.values() {
-        replicas.push(client.tasks().get(v1::GetTaskRequest { task: task.id.clone() }).await?.into_inner());
+    for container in deployed.containers().iter().filter(|it| !is_one_off(it.service)) {
+        let Some(task) = container.task else { continue };
+        let name = if project.mode.is_exact() { container.name() } else { task.name() };
+        replicas.push((
+            name,
+            client.tasks().get(v1::GetTaskRequest { task: task.id.clone() }).await?.into_inner(),
+        ));
     }
     if args.quiet {
-        let digests: BTreeSet<&str> = replicas.iter().filter_map(image_digest).collect();
+        let digests: BTreeSet<&str> = replicas.iter().filter_map(|(_, task)| image_digest(task)).collect();
         digests.iter().for_each(|digest| println!("{}", digest.trim_start_matches("sha256:")));
         return Ok(());
     }
     let stored = client.images().list(v1::ListImagesRequest {}).await?.into_inner().images;
-    let rows: Vec<Row> = replicas.iter().map(|task| image_row(task, &stored, &args.format.format)).collect();
+    let rows: Vec<Row> =
+        replicas.iter().map(|(name, task)| image_row(name, task, &stored, &args.format.format)).collect();
     print_array(&rows, &args.format.format, &["CONTAINER", "REPOSITORY", "TAG", "IMAGE ID", "SIZE"])
 }
 
@@ -60,7 +47,7 @@ fn image_digest(task: &v1::Task) -> Option<&str> {
 }
 
 /// Returns the task's row. The size is available only for images in the cluster's image store.
-fn image_row(task: &v1::Task, stored: &[v1::Image], format: &Format) -> Row {
+fn image_row(name: &str, task: &v1::Task, stored: &[v1::Image], format: &Format) -> Row {
     let (repository, tag) = split_tag(familiar_name(task.image.split('@').next().unwrap_or_default()));
     let digest = image_digest(task).unwrap_or_default();
     let bytes = stored.iter().find(|image| image.digest == digest).map(|image| image.total_bytes);
@@ -72,46 +59,41 @@ fn image_row(task: &v1::Task, stored: &[v1::Image], format: &Format) -> Row {
         }
     };
     Row::default()
-        .column("CONTAINER", "ContainerName", task.name())
+        .column("CONTAINER", "ContainerName", name)
         .column("REPOSITORY", "Repository", repository)
         .column("TAG", "Tag", tag.unwrap_or("<none>"))
         .column("IMAGE ID", "ID", id)
         .column("SIZE", "Size", size)
 }
 
-/// A project's replica counts by state, and the Compose file that the project was deployed from.
-#[derive(Default)]
-struct ProjectSummary<'a> {
-    running_replicas: usize,
-    asleep_replicas: usize,
-    exited_replicas: usize,
-    created_replicas: usize,
-    file: &'a str,
+pub async fn list_volumes(client: &Client, project: &ProjectArgs, args: &ComposeImagesArgs) -> Result<()> {
+    let deployed = DeployedServices::find(client, project, &args.services).await?;
+    let mut volumes = volumes_of(client, &deployed.state.stack).await?;
+    let is_mounted = |volume: &v1::Volume| {
+        deployed.services().any(|it| volume.services.iter().any(|name| name == it.name()))
+    };
+    volumes.retain(|it| {
+        !it.removed && it.labels.project_path().is_none() && (args.services.is_empty() || is_mounted(it))
+    });
+    if args.quiet {
+        volumes.iter().for_each(|volume| println!("{}", volume.name));
+        return Ok(());
+    }
+    let row = |volume: &v1::Volume| {
+        Row::default()
+            .column("DRIVER", "Driver", "local")
+            .column("VOLUME NAME", "Name", &*volume.name)
+            .labels(&volume.labels)
+    };
+    print(&volumes.iter().map(row).collect::<Vec<_>>(), &args.format.format, &["DRIVER", "VOLUME NAME"])
 }
 
-pub async fn list_projects(client: &Client, args: &ComposeLsArgs) -> Result<()> {
-    let services = client.list_services().await?;
-    let tasks = client.list_tasks().await?;
-    let mut slots: BTreeMap<&str, BTreeMap<u32, Vec<&v1::Task>>> = BTreeMap::new();
-    for task in tasks.iter().filter(|task| task.desired() != v1::DesiredState::Remove) {
-        slots.entry(&task.service_id).or_default().entry(task.slot).or_default().push(task);
-    }
-    let mut projects: BTreeMap<&String, ProjectSummary<'_>> = BTreeMap::new();
-    for (service, spec) in services.iter().filter_map(|service| Some((service, service.spec.as_ref()?))) {
-        let Some(name) = spec.labels.get(Stack::LABEL) else { continue };
-        let summary = projects.entry(name).or_default();
-        if let Some((_host, file)) = spec.labels.origin().and_then(|it| it.split_once(':')) {
-            summary.file = file;
-        }
-        if service.asleep {
-            summary.asleep_replicas += service.desired_tasks as usize;
-            continue;
-        }
-        let replicas = slots.get(service.id.as_str()).into_iter().flat_map(BTreeMap::values);
-        replicas.for_each(|it| summary.add_replica(it));
-    }
-    projects.retain(|_, summary| args.all || summary.running_replicas + summary.asleep_replicas > 0);
-    let rows = projects.iter().map(|(name, summary)| summary.row(name)).collect();
+pub async fn list_projects(client: &Client, mode: ComposeMode, args: &ComposeLsArgs) -> Result<()> {
+    let (services, tasks) = (client.list_services().await?, client.list_tasks().await?);
+    let stacks: BTreeSet<_> =
+        services.iter().filter_map(|it| it.spec.as_ref()?.labels.get(Stack::LABEL)).collect();
+    let states = stacks.into_iter().map(|stack| ProjectState::new(stack, &services, &tasks));
+    let rows = states.filter_map(|state| project_row(&state, mode, args.all)).collect();
     let rows = filter(rows, &args.filter, &[("name", "Name", ANY_VALUE)])?;
     if args.quiet {
         rows.iter().filter_map(|row| row.field_text("Name")).for_each(|name| println!("{name}"));
@@ -120,33 +102,30 @@ pub async fn list_projects(client: &Client, args: &ComposeLsArgs) -> Result<()> 
     print_array(&rows, &args.format.format, &["NAME", "STATUS", "CONFIG FILES"])
 }
 
-impl ProjectSummary<'_> {
-    /// Counts one replica, given all tasks of its slot.
-    fn add_replica(&mut self, tasks: &[&v1::Task]) {
-        if tasks.iter().any(|task| task.has_container()) {
-            self.running_replicas += 1;
-        } else if tasks.iter().all(|task| task.has_ended()) {
-            self.exited_replicas += 1;
-        } else {
-            self.created_replicas += 1;
-        }
+/// Returns the project's container counts by state, and the Compose file that it was deployed from.
+fn project_row(state: &ProjectState, mode: ComposeMode, shows_all: bool) -> Option<Row> {
+    let is_active = |it: &Container<'_>| it.is_up() || it.service.asleep;
+    let mut containers = state.containers();
+    containers
+        .retain(|it| if mode.is_exact() { shows_all || is_active(it) } else { !is_one_off(it.service) });
+    if !containers.iter().any(|it| shows_all || is_active(it)) && (mode.is_exact() || !shows_all) {
+        return None;
     }
-
-    fn row(&self, name: &str) -> Row {
-        let states = [
-            ("asleep", self.asleep_replicas),
-            ("created", self.created_replicas),
-            ("exited", self.exited_replicas),
-            ("running", self.running_replicas),
-        ];
-        let states = states.iter().filter(|(_, count)| *count > 0);
-        let status: Vec<_> = states.map(|(state, count)| format!("{state}({count})")).collect();
-        Row::default().column("NAME", "Name", name).column("STATUS", "Status", status.join(", ")).column(
-            "CONFIG FILES",
-            "ConfigFiles",
-            self.file,
-        )
+    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+    for container in &containers {
+        let name = match container.status {
+            _ if container.service.asleep => "asleep",
+            ContainerStatus::Paused | ContainerStatus::Restarting if !mode.is_exact() => "running",
+            status => status.name(),
+        };
+        *counts.entry(name).or_default() += 1;
     }
+    let status: Vec<_> = counts.iter().map(|(state, count)| format!("{state}({count})")).collect();
+    let mut origins =
+        state.services.iter().filter_map(|it| it.spec.as_ref()?.labels.origin()?.split_once(':'));
+    let row =
+        Row::default().column("NAME", "Name", &*state.stack).column("STATUS", "Status", status.join(", "));
+    Some(row.column("CONFIG FILES", "ConfigFiles", origins.next().map_or("", |(_host, file)| file)))
 }
 
 /// Prints the rows. As in Compose, the JSON format is one array instead of one object per line.

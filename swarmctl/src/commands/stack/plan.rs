@@ -32,6 +32,7 @@ pub async fn plan(
         let _ = client.images().remove(v1::RemoveImageRequest { name, force: false }).await;
     }
     let prepared = prepared?;
+    prepared.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     prepared.traefik_warning.iter().for_each(|warning| eprintln!("{warning}"));
     let PreparedDeployment { request, current, changes, volume_seeds, edits, notes, .. } = &prepared;
     let edits: Vec<String> = edits.iter().filter_map(PendingEdits::summary).collect();

@@ -50,7 +50,7 @@ async fn exists(client: &Client, name: &str) -> Result<bool> {
     Ok(stacks.iter().any(|stack| stack.name == name))
 }
 
-async fn volumes_of(client: &Client, stack: &str) -> Result<Vec<v1::Volume>> {
+pub async fn volumes_of(client: &Client, stack: &str) -> Result<Vec<v1::Volume>> {
     let mut volumes = client.list_volumes().await?;
     volumes.retain(|volume| volume.labels.get(Stack::LABEL).is_some_and(|owner| owner == stack));
     Ok(volumes)
@@ -76,7 +76,7 @@ async fn delete_volumes(client: &Client, stack: &str, args: &DownArgs) -> Result
     Ok(volumes)
 }
 
-fn declares_volume(project: &Project, volume: &str) -> bool {
+pub fn declares_volume(project: &Project, volume: &str) -> bool {
     project.entries("volumes").any(|(_, node)| node.text_of("name") == volume && !node.is_true("external"))
 }
 

@@ -29,6 +29,10 @@ pub(super) fn surplus_slots(
     }
     let (service, mut ranks) = (input.service, removal_ranks(slots));
     ranks.sort_unstable();
+    if service.spec.keeps_identity() {
+        // Such replicas are known by their numbers, so the remaining numbers get no gaps.
+        ranks.sort_by_key(|rank| (rank.placed, rank.slot));
+    }
     for depth in (1..=service.spec.task.placement.preferences.len()).rev() {
         let mut sizes = BTreeMap::new();
         for rank in ranks.iter_mut().rev().filter(|rank| rank.placed) {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use swarm_proto::v1::dependency::Condition;
 use swarm_proto::v1::{self, TaskState};
 
+use crate::cli::ForegroundArgs;
 use crate::progress::unhealthy_reason;
 
 /// The exit of a container that was not stopped deliberately.
@@ -30,7 +31,25 @@ pub struct ForegroundRun {
     pub earlier_tasks: BTreeMap<String, v1::Task>,
     /// The full name of the service whose exit code is returned.
     pub exit_code_service: Option<String>,
-    pub ignores_successful_exits: bool,
+    pub abort_on: AbortOn,
+}
+
+/// The exits that stop the other containers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AbortOn {
+    Nothing,
+    Failure,
+    Exit,
+}
+
+impl AbortOn {
+    pub fn from_flags(flags: &ForegroundArgs) -> Self {
+        match (flags.abort_on_container_failure, flags.aborts()) {
+            (true, _) => Self::Failure,
+            (false, true) => Self::Exit,
+            (false, false) => Self::Nothing,
+        }
+    }
 }
 
 impl ForegroundRun {
@@ -41,7 +60,11 @@ impl ForegroundRun {
     /// Returns the reason to stop the services, or `None` if they should keep running.
     pub fn stop_reason(&self, tasks: &[v1::Task]) -> Option<StopReason> {
         let exits: Vec<ContainerExit> = tasks.iter().filter_map(|task| self.container_exit(task)).collect();
-        let aborting = exits.iter().filter(|exit| exit.code != Ok(0) || self.stops_on_success(&exit.service));
+        let aborting = exits.iter().filter(|exit| match exit.code {
+            Ok(0) => self.stops_on_success(&exit.service),
+            Ok(_) => self.abort_on != AbortOn::Nothing,
+            Err(_) => true,
+        });
         let rank = |exit: &&ContainerExit| {
             (self.exit_code_service.as_ref() == Some(&exit.service), exit.code != Ok(0))
         };
@@ -81,7 +104,7 @@ impl ForegroundRun {
     fn stops_on_success(&self, service: &str) -> bool {
         let mut dependencies = self.specs.iter().flat_map(|spec| &spec.depends_on);
         let is_step = dependencies.any(|it| it.service == service && it.condition() == Condition::Completed);
-        !self.ignores_successful_exits && (!is_step || self.exit_code_service.as_deref() == Some(service))
+        self.abort_on == AbortOn::Exit && (!is_step || self.exit_code_service.as_deref() == Some(service))
     }
 
     fn container_exit(&self, task: &v1::Task) -> Option<ContainerExit> {
@@ -148,7 +171,7 @@ mod tests {
             specs: specs.into(),
             earlier_tasks,
             exit_code_service: Some("tests".to_owned()),
-            ignores_successful_exits,
+            abort_on: if ignores_successful_exits { AbortOn::Failure } else { AbortOn::Exit },
         };
         match run.stop_reason(&now.split_whitespace().map(task).collect::<Vec<_>>()) {
             None => "runs".to_owned(),

@@ -1,0 +1,116 @@
+//! `up`, `compose create` and `compose scale`.
+
+use std::process::ExitCode;
+
+use super::deployed::DeployedServices;
+use super::remove::{anonymous_volumes, remove_services};
+use super::{down, foreground};
+use crate::cli::{DeployArgs, ProjectArgs, UpArgs, UpOptions, WaitArgs};
+use crate::client::Client;
+use crate::commands::stack::plan;
+use crate::containers::is_one_off;
+use crate::deploy::apply::{self, ExitedServicePolicy};
+use crate::deploy::images::BuildPurpose;
+use crate::deploy::prepare::prepare;
+use crate::deploy::progress::FollowUntil;
+use crate::deploy::project;
+use crate::failure::Result;
+use crate::output::Format;
+use crate::services::stop_timeout;
+
+pub async fn run(client: &Client, args: UpArgs) -> Result<ExitCode> {
+    let UpArgs { services, mut deploy, foreground, .. } = args;
+    let is_exact = deploy.stack_args.project.mode.is_exact();
+    let awaited = foreground.exit_code_from.iter().map(|name| ("--exit-code-from", name.clone()));
+    deploy.stack_args.up = UpOptions {
+        no_deps: args.no_deps,
+        no_start: args.no_start,
+        no_recreate: args.no_recreate,
+        recreates_dependencies: args.always_recreate_deps,
+        expects_exits: foreground.aborts() && !is_exact,
+        named_services: awaited
+            .chain(foreground.attach.iter().map(|name| ("--attach", name.clone())))
+            .collect(),
+        stop_timeout: args.stop,
+    };
+    deploy.stack_args.force_recreate |= args.renew_anon_volumes;
+    if args.dry_run {
+        let code = plan::plan(client, &deploy.stack_args, &services, &Format::Table).await?;
+        return Ok(if is_exact { ExitCode::SUCCESS } else { code });
+    }
+    let is_detached = deploy.wait.detach || deploy.wait_anyway || args.no_start || args.is_scale;
+    let attaches = foreground.is_requested() && !args.no_start || is_exact && !is_detached;
+    if is_exact && !attaches {
+        crate::stdio::print_results_to_stderr();
+    }
+    if args.renew_anon_volumes {
+        remove_anonymous_volumes(client, &deploy, &services).await?;
+    }
+    if is_exact {
+        let project = &deploy.stack_args.project;
+        handle_orphans(client, project, deploy.stack_args.remove_orphans, !services.is_empty()).await?;
+    }
+    if attaches {
+        return foreground::up(client, deploy, &services, &foreground).await;
+    }
+    // In exact mode, `-d` only keeps the logs from being shown.
+    deploy.wait.detach &= !deploy.wait_anyway && !is_exact;
+    let until = if args.monitor { FollowUntil::MonitoringDone } else { FollowUntil::Settled };
+    apply::deploy(client, &deploy, &services, until, ExitedServicePolicy::Rerun).await?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Removes the services that are no longer in the files, or warns of them. A deployment of the whole project removes
+/// the stack's own orphans in the same revision, where the data rule sees a renamed service.
+pub async fn handle_orphans(
+    client: &Client,
+    args: &ProjectArgs,
+    removes: bool,
+    is_partial: bool,
+) -> Result<()> {
+    if args.preview.is_some() {
+        return Ok(());
+    }
+    let (deployed, files) = (DeployedServices::find(client, args, &[]).await?, project::open(args)?);
+    let mut orphans = deployed.orphans(&files);
+    if removes {
+        orphans.retain(|name| is_partial || deployed.state.service(name).is_some_and(is_one_off));
+        return remove_services(client, &orphans, &WaitArgs { quiet: true, ..WaitArgs::default() }).await;
+    }
+    if !orphans.is_empty()
+        && files.variables.get("COMPOSE_IGNORE_ORPHANS").is_none_or(|it| it == "false" || it == "0")
+    {
+        eprintln!(
+            "warning: found orphan containers of {}; to remove them, add --remove-orphans",
+            orphans.join(", ")
+        );
+    }
+    Ok(())
+}
+
+/// Removes the selected services that have anonymous volumes, and moves those volumes to the trash.
+async fn remove_anonymous_volumes(client: &Client, args: &DeployArgs, names: &[String]) -> Result<()> {
+    // Nothing is removed unless the project builds and is accepted.
+    let prepared = prepare(client, &args.stack_args, names, BuildPurpose::Store, args.wait.quiet).await?;
+    let spec = prepared.request.spec.unwrap_or_default();
+    let is_named =
+        |name: &String| names.is_empty() || names.iter().any(|it| *name == format!("{}_{it}", spec.name));
+    let selected: Vec<String> = spec.services.iter().map(|spec| spec.name.clone()).filter(is_named).collect();
+    let volumes = anonymous_volumes(client, &selected).await?;
+    let mut users = client.list_service_specs().await?;
+    let mounts_one = |spec: &swarm_proto::v1::ServiceSpec| {
+        spec.volume_mounts().any(|(_, it)| volumes.iter().any(|name| name == it))
+    };
+    let primaries: Vec<String> =
+        users.iter().filter(|spec| mounts_one(spec)).map(|spec| spec.name.clone()).collect();
+    // A service cannot be removed before its sidecars.
+    users.retain(|spec| {
+        primaries.contains(&spec.name)
+            || spec.container().is_some_and(|it| primaries.contains(&it.network_of))
+    });
+    let users: Vec<String> = users.into_iter().map(|spec| spec.name).collect();
+    stop_timeout::set(client, &users, args.stack_args.up.stop_timeout).await?;
+    remove_services(client, &users, &WaitArgs { detach: false, quiet: true, timeout: args.wait.timeout })
+        .await?;
+    down::remove_volumes(client, volumes, false).await
+}

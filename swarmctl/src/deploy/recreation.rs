@@ -1,0 +1,100 @@
+//! Adjusts a planned deployment where the result depends on which tasks it would replace.
+//!
+//! Only the managers know that, because they resolve images and file versions. A dry run without scaling tells.
+
+use std::collections::BTreeSet;
+
+use swarm_compose::cluster::Stack;
+use swarm_model::TaskSpec;
+use swarm_proto::v1;
+
+use crate::cli::UpOptions;
+use crate::client::Client;
+use crate::containers::{Container, ProjectState};
+use crate::failure::Result;
+
+/// Applies `--no-recreate` and `--no-start`, and keeps the tasks of scaled services. Returns whether `request` changed.
+pub async fn adjust(
+    client: &Client,
+    options: &UpOptions,
+    stack: &Stack,
+    request: &mut v1::DeployStackRequest,
+    changes: &[v1::Change],
+) -> Result<bool> {
+    let is_updated =
+        |change: &v1::Change| change.kind == "service" && change.act() == v1::change::Act::Update;
+    let Some(planned) = request.spec.clone().filter(|_| options.no_start || changes.iter().any(is_updated))
+    else {
+        return Ok(false);
+    };
+    let state = match options.no_start {
+        true => ProjectState::fetch(client, &planned.name).await?,
+        false => ProjectState::new(&planned.name, &client.list_services().await?, &[]),
+    };
+    let deployed = |spec: &v1::ServiceSpec| state.service(&spec.name)?.spec.as_ref();
+    let mut kept = planned.services.clone();
+    for spec in &mut kept {
+        match (deployed(spec), stack.tasks_at_other_count.get(&spec.name)) {
+            (Some(old), _) if options.no_recreate => keep_definition(spec, old),
+            (Some(old), Some(other)) => keep_count_defaults(spec, old, other),
+            _ => {}
+        }
+    }
+    let mut replaced = BTreeSet::new();
+    if !options.no_recreate && (options.no_start || kept != planned.services) {
+        let unscaled = |spec: &v1::ServiceSpec| v1::ServiceSpec {
+            mode: deployed(spec).map_or(spec.mode, |old| old.mode),
+            ..spec.clone()
+        };
+        let spec = v1::StackSpec { services: kept.iter().map(unscaled).collect(), ..planned.clone() };
+        replaced =
+            replaced_services(client, v1::DeployStackRequest { spec: Some(spec), ..request.clone() }, &kept)
+                .await;
+    }
+    let choose = |(new, kept): (&v1::ServiceSpec, v1::ServiceSpec)| {
+        let is_replaced = replaced.contains(&new.name);
+        let is_up = |service: &v1::Service| {
+            service.asleep || state.containers_of(service).iter().any(Container::is_up)
+        };
+        let keeps_running = !is_replaced && state.service(&new.name).is_some_and(is_up);
+        let spec = if is_replaced { new.clone() } else { kept };
+        v1::ServiceSpec { stopped: options.no_start && !keeps_running, ..spec }
+    };
+    let services: Vec<_> = planned.services.iter().zip(kept).map(choose).collect();
+    let has_changed = services != planned.services;
+    request.spec = Some(v1::StackSpec { services, ..planned });
+    Ok(has_changed)
+}
+
+/// Returns the services whose tasks `probe` would start or replace. If the managers reject the probe, e.g. because a
+/// service is valid only with its new replica count, that is all of them.
+async fn replaced_services(
+    client: &Client,
+    probe: v1::DeployStackRequest,
+    all: &[v1::ServiceSpec],
+) -> BTreeSet<String> {
+    let probe = v1::DeployStackRequest { dry_run: true, ..probe };
+    match client.retry(|| async { client.stacks().deploy(probe.clone()).await }).await {
+        Ok(response) => {
+            let changes = response.into_inner().changes.into_iter();
+            changes.filter(|it| it.kind == "service" && it.tasks > 0).map(|it| it.name).collect()
+        }
+        Err(_) => all.iter().map(|spec| spec.name.clone()).collect(),
+    }
+}
+
+fn keep_definition(spec: &mut v1::ServiceSpec, deployed: &v1::ServiceSpec) {
+    let is_same_mode = crate::flags::Mode::from_spec(spec) == crate::flags::Mode::from_spec(deployed);
+    let mode = if is_same_mode { spec.mode } else { deployed.mode };
+    *spec = v1::ServiceSpec { mode, depends_on: std::mem::take(&mut spec.depends_on), ..deployed.clone() };
+}
+
+/// Keeps the deployed restart and health settings if they are the defaults of the other replica count.
+fn keep_count_defaults(spec: &mut v1::ServiceSpec, deployed: &v1::ServiceSpec, other: &TaskSpec) {
+    let settings = |task: &v1::TaskSpec| (task.restart, task.container.as_ref().map(|it| it.keep_unhealthy));
+    let (Some(task), Some(old)) = (&mut spec.task, &deployed.task) else { return };
+    if settings(old) == settings(&other.into()) {
+        task.restart = old.restart;
+        task.container.get_or_insert_default().keep_unhealthy = other.container.keep_unhealthy;
+    }
+}
