@@ -27,7 +27,11 @@ pub(crate) fn hosts_file(
         let address = if address == ContainerSpec::HOST_GATEWAY { &node } else { address };
         let _ = writeln!(text, "{address}\t{name}");
     }
-    let _ = writeln!(text, "{address}\t{hostname}");
+    // As in Docker, a fully qualified host name also resolves by its first label.
+    let _ = match hostname.split_once('.') {
+        Some((short, _)) => writeln!(text, "{address}\t{hostname} {short}"),
+        None => writeln!(text, "{address}\t{hostname}"),
+    };
     text
 }
 
@@ -166,5 +170,7 @@ mod tests {
         let text = hosts_file("web", Ipv4Addr::new(10, 192, 4, 11), &extra, Ipv4Addr::new(192, 0, 2, 1));
         assert!(text.starts_with("127.0.0.1\tlocalhost\n"), "{text}");
         assert!(text.ends_with("192.0.2.1\thost\n10.0.0.9\tdb\n10.192.4.11\tweb\n"), "{text}");
+        let text = hosts_file("mail.example.test", Ipv4Addr::new(10, 0, 0, 2), &[], Ipv4Addr::LOCALHOST);
+        assert!(text.ends_with("10.0.0.2\tmail.example.test mail\n"), "{text}");
     }
 }
