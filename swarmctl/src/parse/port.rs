@@ -11,7 +11,7 @@ use super::key_value;
 /// Parses `80`, `8080:80`, `127.0.0.1:8080:80/udp`, `8000-8002:80-82`, `8000-8010:80` or
 /// `published=8080,target=80,protocol=tcp,mode=host`. A range of targets results in several ports.
 pub fn ports(text: &str) -> Result<Vec<v1::PortSpec>, String> {
-    if text.contains('=') { parse_long_form(text).map(|port| vec![port]) } else { parse_short_form(text) }
+    if text.contains('=') { parse_long_form(text) } else { parse_short_form(text) }
 }
 
 /// Adds the ports of a `--publish` value. A port that is already in the list gets the new options. It keeps its old
@@ -98,6 +98,23 @@ fn parse_short_form(text: &str) -> Result<Vec<v1::PortSpec>, String> {
     let host_ips = host.map(host_ips).transpose()?.unwrap_or_default();
     let published = published.filter(|text| !text.is_empty() || host.is_none());
     let published = published.map(|text| parse_port_range(text).ok_or_else(invalid)).transpose()?;
+    let options = v1::PortSpec {
+        protocol,
+        mode: v1::port_spec::Mode::Ingress as i32,
+        traffic: v1::port_spec::Traffic::Cluster as i32,
+        host_ips,
+        ..Default::default()
+    };
+    expand_ranges(text, &options, published, target)
+}
+
+/// Returns one port for each target, with the other fields of `options`.
+fn expand_ranges(
+    text: &str,
+    options: &v1::PortSpec,
+    published: Option<RangeInclusive<u16>>,
+    target: RangeInclusive<u16>,
+) -> Result<Vec<v1::PortSpec>, String> {
     let (first, published_range) = match published {
         None => (0, None),
         Some(published) if published.len() == target.len() => (*published.start(), None),
@@ -107,14 +124,10 @@ fn parse_short_form(text: &str) -> Result<Vec<v1::PortSpec>, String> {
         }
     };
     let port = |(offset, target): (u32, u16)| v1::PortSpec {
-        protocol,
-        mode: v1::port_spec::Mode::Ingress as i32,
         target: target.into(),
-        traffic: v1::port_spec::Traffic::Cluster as i32,
-        proxy_protocol: false,
-        host_ips: host_ips.clone(),
         published_range,
         published: if first == 0 { 0 } else { u32::from(first) + offset },
+        ..options.clone()
     };
     Ok((0..).zip(target).map(port).collect())
 }
@@ -150,7 +163,8 @@ fn port_protocol(text: &str) -> Option<i32> {
     }
 }
 
-fn parse_long_form(text: &str) -> Result<v1::PortSpec, String> {
+fn parse_long_form(text: &str) -> Result<Vec<v1::PortSpec>, String> {
+    let (mut published, mut target) = (None, None);
     let mut port = v1::PortSpec {
         protocol: v1::port_spec::Protocol::Tcp as i32,
         mode: v1::port_spec::Mode::Ingress as i32,
@@ -158,22 +172,14 @@ fn parse_long_form(text: &str) -> Result<v1::PortSpec, String> {
     };
     for field in text.split(',') {
         let (key, value) = key_value(field)?;
-        let number = || {
-            value
-                .parse::<u16>()
-                .ok()
-                .filter(|port| *port > 0)
-                .map(u32::from)
-                .ok_or(format!("invalid port {value:?}: must be from 1 to 65535"))
+        let range = || {
+            parse_port_range(&value)
+                .ok_or(format!("invalid port {value:?}: must be from 1 to 65535, or a range, e.g. 8000-8010"))
         };
         match key.as_str() {
-            "published" if value.contains('-') => {
-                let range = parse_port_range(&value).ok_or(format!("invalid port range {value:?}"))?;
-                port.published_range = Some(range_to_proto(&range));
-            }
             "host_ip" | "host-ip" => port.host_ips.extend(host_ips(&value)?),
-            "published" => port.published = number()?,
-            "target" => port.target = number()?,
+            "published" => published = Some(range()?),
+            "target" => target = Some(range()?),
             "protocol" => {
                 port.protocol =
                     port_protocol(&value).ok_or(format!("invalid protocol {value:?}: must be tcp or udp"))?
@@ -214,7 +220,7 @@ fn parse_long_form(text: &str) -> Result<v1::PortSpec, String> {
             }
         }
     }
-    if port.target == 0 { Err(format!("{text:?} has no target port")) } else { Ok(port) }
+    expand_ranges(text, &port, published, target.ok_or_else(|| format!("{text:?} has no target port"))?)
 }
 
 #[cfg(test)]
@@ -286,8 +292,11 @@ mod tests {
         assert_eq!(parse_and_format("8080:80/udp"), "8080:80:2:1");
         assert_eq!(parse_and_format("8000-8001:80-81"), "8000:80:1:1 8001:81:1:1");
         assert_eq!(parse_and_format("published=8080,target=80,mode=host"), "8080:80:1:2");
+        assert_eq!(parse_and_format("mode=host,target=80-81,published=8000-8001"), "8000:80:1:2 8001:81:1:2");
+        assert_eq!(parse_and_format("mode=host,target=80-81"), "0:80:1:2 0:81:1:2");
         for bad in [
             "",
+            "published=1-3,target=1-2",
             "0:80",
             "80:",
             "8080:70000",
