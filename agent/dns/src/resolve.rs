@@ -131,9 +131,10 @@ fn find_records(zones: &[Arc<Zone>], query: &Query, text: &str) -> Option<Vec<Re
         return Some(targets.into_iter().map(|it| record(RData::SRV(it))).collect());
     }
     let by_name = find_zone(zones, text).and_then(|zone| Some((zone, zone.find(text)?)));
-    // Host names are tried last, so that they never shadow a service on any network.
-    let (zone, found) =
-        by_name.or_else(|| zones.iter().find_map(|zone| Some((zone, zone.find_host(text)?))))?;
+    // Container names and host names are tried last, so that they never shadow a service or alias on any network.
+    let (zone, found) = by_name
+        .or_else(|| zones.iter().find_map(|zone| Some((zone, zone.find_container(text)?))))
+        .or_else(|| zones.iter().find_map(|zone| Some((zone, zone.find_host(text)?))))?;
     let ipv4 = || found.iter().map(|it| record(RData::A(A(*it))));
     let ipv6 = || zone.to_ipv6(found).map(|it| record(RData::AAAA(AAAA(it))));
     Some(match query.query_type() {

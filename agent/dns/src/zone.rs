@@ -19,6 +19,8 @@ pub struct Zone {
     services: HashMap<String, ServiceId>,
     /// The task addresses by container host name, which clustered applications advertise to each other.
     hosts: HashMap<String, Vec<Ipv4Addr>>,
+    /// The task addresses by the name that Compose gives a container, e.g. `shop-db-1`.
+    containers: HashMap<String, Vec<Ipv4Addr>>,
     reverse_names: HashMap<Ipv4Addr, String>,
     /// For each stack, an index of only that stack's services and tasks.
     stacks: HashMap<String, Arc<Zone>>,
@@ -38,6 +40,18 @@ fn compose_names<'a>(service: &'a NetworkService, task: &'a str) -> impl Iterato
     })
 }
 
+/// Indexes the tasks by their Compose names. The index of a stack has none, so that they shadow no other stack's names.
+fn container_names(table: &NetworkTable) -> HashMap<String, Vec<Ipv4Addr>> {
+    let mut names: HashMap<String, Vec<Ipv4Addr>> = HashMap::new();
+    for (&address, endpoint) in &table.endpoints {
+        let service = table.services.get(&endpoint.service);
+        for name in service.into_iter().flat_map(|it| compose_names(it, &endpoint.name)) {
+            names.entry(name.to_lowercase()).or_default().push(address);
+        }
+    }
+    names
+}
+
 impl Zone {
     pub fn new(table: &Arc<NetworkTable>) -> Self {
         let mut members: HashMap<&str, BTreeSet<ServiceId>> = HashMap::new();
@@ -48,7 +62,7 @@ impl Zone {
         }
         let index = |ids: &BTreeSet<ServiceId>| Arc::new(Self::build_index(table, |id| ids.contains(id)));
         let stacks = members.iter().map(|(stack, ids)| ((*stack).to_owned(), index(ids))).collect();
-        Self { stacks, ..Self::build_index(table, |_| true) }
+        Self { stacks, containers: container_names(table), ..Self::build_index(table, |_| true) }
     }
 
     pub fn stack_zone(&self, stack: &str) -> Option<Arc<Self>> {
@@ -56,22 +70,19 @@ impl Zone {
     }
 
     fn build_index(table: &Arc<NetworkTable>, includes: impl Fn(&ServiceId) -> bool) -> Self {
-        let (addresses, services, hosts, reverse_names, stacks) = Default::default();
+        let (addresses, services, hosts, containers, reverse_names, stacks) = Default::default();
         let mut zone = Self {
             table: Arc::clone(table),
             network_name: table.name.to_lowercase(),
             addresses,
             services,
             hosts,
+            containers,
             reverse_names,
             stacks,
         };
         for (&address, endpoint) in table.endpoints.iter().filter(|(_, it)| includes(&it.service)) {
             zone.add_addresses(&endpoint.name, [address]);
-            let service = table.services.get(&endpoint.service);
-            for name in service.into_iter().flat_map(|it| compose_names(it, &endpoint.name)) {
-                zone.add_addresses(&name, [address]);
-            }
             zone.reverse_names.insert(address, endpoint.name.to_lowercase());
             if !["", "localhost"].contains(&&*endpoint.hostname) {
                 zone.hosts.entry(endpoint.hostname.to_lowercase()).or_default().push(address);
@@ -147,6 +158,10 @@ impl Zone {
             IpAddr::V4(address) => Some(address),
             IpAddr::V6(address) => extract_ipv4(self.table.ipv6_subnet?, address),
         }
+    }
+
+    pub fn find_container(&self, name: &str) -> Option<&[Ipv4Addr]> {
+        self.find_in(&self.containers, name)
     }
 
     pub fn find_host(&self, name: &str) -> Option<&[Ipv4Addr]> {

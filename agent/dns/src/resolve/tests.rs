@@ -227,6 +227,21 @@ fn a_task_resolves_by_its_compose_container_name() {
 }
 
 #[test]
+fn a_compose_container_name_shadows_no_alias() {
+    let add_alias = |table: &mut NetworkTable| {
+        let other = service("other", &["shop-db-1"], Some(Ipv4Addr::new(10, 128, 0, 9)), [].into());
+        table.services.insert(ServiceId::from_u128(9), other);
+    };
+    let same_network = vec![shared_zone(&[("shop", 1)], add_alias)];
+    let later_network = vec![shared_zone(&[("shop", 1)], |_| {}), shared_zone(&[], add_alias)];
+    for zones in [same_network, later_network] {
+        for stack in [None, Some("shop")] {
+            assert_eq!(resolve(&zones, stack, "shop-db-1.", RecordType::A), ["10.128.0.9"]);
+        }
+    }
+}
+
+#[test]
 fn the_callers_stack_takes_precedence_over_an_earlier_network() {
     let zones = [shared_zone(&[("test", 2)], |_| {}), shared_zone(&[("live", 1)], |_| {})];
     assert_eq!(resolve(&zones, Some("live"), "db.", RecordType::A), ["10.128.0.1"]);
