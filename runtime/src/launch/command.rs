@@ -36,6 +36,10 @@ impl Command {
         })
     }
 
+    pub fn environment(&self) -> &[CString] {
+        &self.environment
+    }
+
     /// Checks that a candidate path is a file that the current user may execute. Only `execve` validates the format.
     pub fn check_executable(&self) -> Result<(), Failure> {
         let found = |candidate: &CString| {

@@ -106,12 +106,13 @@ fn die_with_parent(shim: BorrowedFd<'_>) -> Result<(), Failure> {
 /// command runs or waits for a start request.
 pub fn run(blueprint: Blueprint, inputs: LaunchInputs<'_>, report: OwnedFd) -> ! {
     let is_idle = inputs.directory.join(IDLE_MARKER).exists();
+    let init_program = blueprint.process.init.then(reaper::load_program).and_then(Result::ok);
     let PreparedContainer { command, process, shim_pidfd, start_listener, hook_context } =
         match prepare_container(blueprint, inputs, &report) {
             Ok(ready) => ready,
             Err(failure) => fail_launch(&report, failure),
         };
-    if let Err(failure) = prepare_exec(&process, shim_pidfd.as_ref(), &report) {
+    if let Err(failure) = prepare_exec(&process, &command, init_program, shim_pidfd.as_ref(), &report) {
         fail_launch(&report, failure);
     }
     if is_idle {
@@ -229,7 +230,13 @@ fn prepare_container(
 }
 
 /// Resets signals and starts a new session. With `init`, the function returns in a child of the init process.
-fn prepare_exec(process: &Process, shim: Option<&OwnedFd>, report: &OwnedFd) -> Result<(), Failure> {
+fn prepare_exec(
+    process: &Process,
+    command: &Command,
+    init_program: Option<OwnedFd>,
+    shim: Option<&OwnedFd>,
+    report: &OwnedFd,
+) -> Result<(), Failure> {
     if let Some(shim) = shim {
         // Switching the user cleared the parent-death signal. The signal is cleared again if the command switches
         // users, so the runtime also checks for orphans.
@@ -239,7 +246,7 @@ fn prepare_exec(process: &Process, shim: Option<&OwnedFd>, report: &OwnedFd) -> 
     let failed = |error| Failure::setup("start the command in a new session (setsid)", &error);
     start_session(process.has_terminal && !process.init).map_err(failed)?;
     if process.init {
-        reaper::continue_in_child(report.as_raw_fd())
+        reaper::continue_in_child(report.as_raw_fd(), init_program, command.environment())
             .map_err(|error| Failure::setup("start the init process", &error))?;
         start_session(process.has_terminal).map_err(failed)?;
     }

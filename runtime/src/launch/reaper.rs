@@ -1,27 +1,55 @@
 //! A minimal init for containers whose command is not designed to be PID 1. It forwards signals, reaps orphans and
 //! exits with the command's exit code.
 //!
-//! The init is this binary, not a program from the image. It is not dumpable, so the container cannot inspect it.
+//! Programs write to the log through `/proc/1/fd/1`, which the kernel allows only if they may also read the memory of
+//! PID 1. This process holds the shim's memory, including secrets, so it executes a small program that holds none
+//! (`runtime/init/main.rs`). If the host forbids that, this process stays the init and is not dumpable.
 
-use std::io;
-use std::os::fd::RawFd;
+use std::ffi::CString;
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::os::fd::{OwnedFd, RawFd};
 
 use nix::sys::signal::{SigSet, Signal, kill};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
-use nix::unistd::{ForkResult, Pid, fork};
+use nix::unistd::{ForkResult, Pid, fexecve, fork};
+use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 
 use crate::sys::{self, exit_now};
 
+const PROGRAM: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/init"));
 /// A process that a signal killed has this value plus the signal number as its exit code, as in a shell.
 const SIGNAL_EXIT_BASE: i32 = 128;
 
-/// Forks and returns in the child. The parent stays behind as the init process.
-pub fn continue_in_child(report: RawFd) -> io::Result<()> {
+/// Returns a sealed copy of the init program. Call it before the container's ulimits apply.
+pub fn load_program() -> io::Result<OwnedFd> {
+    let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
+    // Kernels before 6.3 reject the flag `EXEC`, and do not need it.
+    let memfd = memfd_create("init", flags | MemfdFlags::EXEC).or_else(|_| memfd_create("init", flags))?;
+    let mut file = File::from(memfd);
+    file.write_all(PROGRAM)?;
+    fcntl_add_seals(&file, SealFlags::SEAL | SealFlags::SHRINK | SealFlags::GROW | SealFlags::WRITE)?;
+    Ok(file.into())
+}
+
+/// Forks and returns in the child. The parent stays behind as the init process, with the command's `environment`.
+pub fn continue_in_child(report: RawFd, program: Option<OwnedFd>, environment: &[CString]) -> io::Result<()> {
+    set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
+    SigSet::all().thread_set_mask()?;
+    let (mut ready, not_ready) = io::pipe()?;
     // SAFETY: the process is single-threaded, so the child may call any function.
     match unsafe { fork() }? {
-        ForkResult::Child => Ok(()),
+        ForkResult::Child => {
+            // The pipe closes when the init process is ready, so that the command can use `/proc/1` at once.
+            drop(not_ready);
+            ready.read_to_end(&mut Vec::new())?;
+            Ok(SigSet::empty().thread_set_mask()?)
+        }
         ForkResult::Parent { child } => {
+            if let (Some(program), Ok(pid)) = (program, CString::new(child.to_string())) {
+                let _ = fexecve(program, &[c"init", &pid], environment);
+            }
             // Close this copy of `report`, because the shim considers the command started only once all copies are
             // closed.
             sys::close_inherited_fds(report);
@@ -32,13 +60,9 @@ pub fn continue_in_child(report: RawFd) -> io::Result<()> {
 
 /// Forwards signals and reaps children until the command exits, then returns its exit code.
 fn reap_until_exit(command: Pid) -> i32 {
-    // Neither call can fail: the name is short, and every kernel supports the dumpable flag.
+    // The call cannot fail, because the name is short.
     let _ = rustix::thread::set_name(c"init");
-    let _ = set_dumpable_behavior(DumpableBehavior::NotDumpable);
     let signals = SigSet::all();
-    if signals.thread_block().is_err() {
-        return SIGNAL_EXIT_BASE;
-    }
     loop {
         if let Some(code) = reap_exited(command) {
             return code;

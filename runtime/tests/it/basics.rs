@@ -208,13 +208,13 @@ fn signals_reach_the_first_process() {
 fn init_forwards_signals_and_reaps_orphans() {
     let host = Host::new();
     // Without an init, the shell would be PID 1, for which the kernel skips the default action of signals.
-    let script = "echo pid $$; (sleep 0.01 &); sleep 0.2; grep -l 'State:.Z' /proc/[0-9]*/status | wc -l; cat /proc/1/comm; readlink /proc/1/exe || echo hidden; cat /proc/1/maps 2>/dev/null | wc -c; echo ready; exec sleep 600";
+    let script = "echo pid $$; (sleep 0.01 &); sleep 0.2; grep -l 'State:.Z' /proc/[0-9]*/status | wc -l; cat /proc/1/comm; readlink /proc/1/exe; ls /proc/1/fd | wc -l; echo ready; exec sleep 600";
     let mut spec = host.shell("init", script);
     spec.init = true;
     let container = host.start_until(spec, "ready");
     container.signal(Signal::TERM).unwrap();
     let run = host.finish(&container);
-    assert_eq!(run.stdout, "pid 2\n0\ninit\nhidden\n0\nready\n", "{run:?}");
+    assert_eq!(run.stdout, "pid 2\n0\ninit\n/memfd:init (deleted)\n3\nready\n", "{run:?}");
     assert_eq!(run.exit.code, 128 + 15, "{run:?}");
     host.runtime.remove("init").unwrap();
 
@@ -225,6 +225,12 @@ fn init_forwards_signals_and_reaps_orphans() {
     let mut spec = host.shell("code", "exit 9");
     spec.init = true;
     assert_eq!(host.run(spec).exit.code, 9);
+
+    for user in ["0", "1000"] {
+        let mut spec = host.shell(&format!("log-{user}"), "echo logged > /proc/1/fd/1");
+        (spec.init, spec.user) = (true, user.to_owned());
+        assert_eq!(host.run(spec).stdout, "logged\n", "user {user}");
+    }
 }
 
 #[test]
