@@ -34,7 +34,7 @@ use crate::usage::UsageStore;
 pub use choose_builder::BuilderRequest;
 pub use docker_socket::TaskConnection;
 pub use images::TransferProgress;
-pub use task_access::{TaskAccessRequest, choose_best_task, choose_only_task};
+pub use task_access::{AcceptedTasks, TaskAccessRequest, choose_best_task, choose_only_task};
 pub use volumes::VolumeStreamRequest;
 pub use watch::WatchFilter;
 

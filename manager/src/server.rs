@@ -10,6 +10,7 @@ mod capacity;
 mod clusters;
 mod docker_socket;
 mod events;
+mod failed_streams;
 mod files;
 mod forward_to_leader;
 mod grpc_status;

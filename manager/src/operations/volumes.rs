@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use swarm_manager_core::api::{
     AccessHold, AccessVolume, ApiError, CheckBackupAccess, GetAnyVolume, GetDataRules, GetNode, GetSecrets,
-    GetService, ListNodes, ListTasks, ListVolumes, NodeView, PlanRestore, RecordTaskAccess, Replacement,
-    StackVolumeCounts, VolumeAccessKind, VolumeView, WakeService, check_backup_location,
+    GetService, ListNodes, ListTasks, ListVolumes, NodeView, PlanRestore, RecordFailedVolumeAccess,
+    RecordTaskAccess, Replacement, StackVolumeCounts, VolumeAccessKind, VolumeView, WakeService,
+    check_backup_location,
 };
 use swarm_model::{
     Availability, BackupCommand, Constraint, HostSource, ManagerMessage, NodeId, NodeState, OperatorRole,
@@ -97,11 +98,16 @@ impl Operations {
         let hold = hold.filter(|_| format >= VolumeHold::FORMAT);
         let hold_id = hold.as_ref().map(|(AccessHold::New(id) | AccessHold::OfClient(id))| id.clone());
         if is_staged_restore {
-            let plan =
-                PlanRestore { volume, node: Some(node.id.to_string()), empty_volumes: BTreeSet::new() };
+            let plan = PlanRestore {
+                volume: volume.clone(),
+                node: Some(node.id.to_string()),
+                empty_volumes: BTreeSet::new(),
+            };
             self.query(&by, plan).await?;
         } else if let Some(access) = access {
-            self.command(by, AccessVolume { volume, node: node.id, access, allows_readers, hold }).await?;
+            let command =
+                AccessVolume { volume: volume.clone(), node: node.id, access, allows_readers, hold };
+            self.command(by.clone(), command).await?;
         }
         let mut rules = self.query(&Principal::Manager, rules).await?;
         rules.hold = hold_id;
@@ -112,6 +118,11 @@ impl Operations {
         let hostname = &node.engine.hostname;
         if self.engine.send_to_node(node.id, call).await {
             return Ok(hostname.clone());
+        }
+        if let Some(access) = access {
+            let reason = format!("{hostname} is not connected");
+            // The operator gets the error below even if recording fails.
+            let _ = self.command(by, RecordFailedVolumeAccess { volume, access, reason }).await;
         }
         Err(ApiError::FailedPrecondition(format!(
             "the volume is on {hostname}, which is not connected: see swarmctl node ls"

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt};
 use swarm_model::legacy_text::audit::COPY_IN_PREFIX;
-use swarm_model::{Id, Verb};
+use swarm_model::{Id, Principal, Verb};
 use swarm_pki::Caller;
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
@@ -16,10 +16,13 @@ use swarm_proto::v1::to_task::Message as TaskRequest;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::callers::{principal, split_principal};
+use super::failed_streams::{self, FailureReport, RecordsOwnFailure};
 use super::forward_to_leader::{ForwardingService, LeaderForwarder};
 use super::sessions::calling_member;
 use super::{Reply, ResponseStream, backups, builds, stream_scope};
-use crate::operations::{BuilderRequest, Operations, TaskAccessRequest, choose_best_task, choose_only_task};
+use crate::operations::{
+    AcceptedTasks, BuilderRequest, Operations, TaskAccessRequest, choose_best_task, choose_only_task,
+};
 use crate::task_streams::StreamReservation;
 
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -163,7 +166,16 @@ impl TaskStreams for TaskStreamCalls {
     }
 
     async fn call(&self, request: Request<v1::CallTaskRequest>) -> Reply<v1::CallTaskResponse> {
-        let (by, v1::CallTaskRequest { begin, stream_id, manager }) = split_principal(request)?;
+        let (by, v1::CallTaskRequest { begin, stream_id, manager, failed }) = split_principal(request)?;
+        if let Some(v1::FailedTaskStream {
+            begin: Some(v1::BeginTaskStream { task, what: Some(what) }),
+            reason,
+        }) = failed
+        {
+            let verb = audit_entry(what.clone()).map(|(verb, _)| verb);
+            failed_streams::record(&self.operations, by, (&task, &what), verb, reason).await?;
+            return Ok(Response::new(v1::CallTaskResponse::default()));
+        }
         let Some(v1::BeginTaskStream { task, what: Some(mut what) }) = begin else {
             return Err(Status::invalid_argument(
                 "protocol error: the request does not specify an operation such as exec or cp (a \
@@ -192,14 +204,18 @@ impl TaskStreams for TaskStreamCalls {
             (None, what) => {
                 let selector =
                     if matches!(what, What::Connect(_)) { choose_best_task } else { choose_only_task };
-                let allows_ended = matches!(what, What::CopyIn(_) | What::CopyOut(_));
+                let accepted = match what {
+                    What::CopyIn(_) | What::CopyOut(_) => AcceptedTasks::AlsoEnded,
+                    What::SetStopTimeout(_) => AcceptedTasks::AlsoAssigned,
+                    _ => AcceptedTasks::WithContainer,
+                };
                 let audit_entry = audit_entry(what);
-                let access =
-                    TaskAccessRequest { task, selector, allows_ended, audit_entry, stream_id, manager };
-                self.operations.request_task_stream(by, access).await?
+                let access = TaskAccessRequest { task, selector, accepted, audit_entry, stream_id, manager };
+                let (task, node_hostname) = self.operations.request_task_stream(by, access).await?;
+                return Ok(Response::new(v1::CallTaskResponse { node_hostname, task_id: task.to_string() }));
             }
         };
-        Ok(Response::new(v1::CallTaskResponse { node_hostname }))
+        Ok(Response::new(v1::CallTaskResponse { node_hostname, task_id: String::new() }))
     }
 }
 
@@ -225,6 +241,7 @@ impl TaskStreamCalls {
         disconnect_effect: &'static str,
     ) -> Result<(What, Id, ResponseStream<v1::FromTask>), Status> {
         let caller = request.extensions().get::<Caller>().copied();
+        let records_own_failure = request.extensions().get::<RecordsOwnFailure>().is_some();
         let by = principal(&request)?;
         let mut messages = request.into_inner();
         let (task, mut what) = match first_message(&mut messages).await?.message {
@@ -250,17 +267,47 @@ impl TaskStreamCalls {
             )
         })?;
         let request = v1::CallTaskRequest {
-            begin: Some(v1::BeginTaskStream { task, what: Some(for_leader) }),
+            begin: Some(v1::BeginTaskStream { task, what: Some(for_leader.clone()) }),
             stream_id: reservation.id.to_string(),
             manager: self.operations.peers.own_address().to_owned(),
+            failed: None,
         };
+        let v1::CallTaskResponse { node_hostname, task_id } = self.call_leader(caller, &by, request).await?;
+        let is_audited = failed_streams::accesses_volume(&what) || audit_entry(for_leader.clone()).is_some();
+        let begin = v1::BeginTaskStream { task: task_id, what: Some(for_leader) };
+        let report = (is_audited && !records_own_failure).then(|| self.failure_report(caller, by, begin));
+        let Ok(Ok(agent)) = tokio::time::timeout(AGENT_TIMEOUT, agent_stream).await else {
+            if let Some(report) = report {
+                report(format!("{node_hostname} did not respond")).await;
+            }
+            return Err(Status::unavailable(format!(
+                "{node_hostname} did not respond within {} s: check that it can reach this manager \
+                 at {} and runs the same swarmd version",
+                AGENT_TIMEOUT.as_secs(),
+                self.operations.peers.own_address()
+            )));
+        };
+        let id = reservation.id;
+        let mut messages = self.relay_from_agent(reservation, node_hostname, disconnect_effect, agent);
+        if let Some(report) = report {
+            messages = failed_streams::watch(&what, messages, report);
+        }
+        Ok((what, id, messages))
+    }
+
+    /// Makes the call on the leader, with the operator's identity.
+    async fn call_leader(
+        &self,
+        caller: Option<Caller>,
+        by: &Principal,
+        request: v1::CallTaskRequest,
+    ) -> Result<v1::CallTaskResponse, Status> {
         let deadline = Instant::now() + LEADER_TIMEOUT;
-        let v1::CallTaskResponse { node_hostname } = loop {
+        loop {
             let mut call = Request::new(request.clone());
             caller.map(|caller| call.extensions_mut().insert(caller));
             by.actor().cloned().map(|by| call.extensions_mut().insert(by));
             by.scope().cloned().map(|scope| call.extensions_mut().insert(scope));
-            // The call carries the operator's identity, and is forwarded to the leader.
             let forwarding =
                 ForwardingService::new(TaskStreamsServer::new(self.clone()), self.forwarder.clone());
             let result: BoxFuture<'_, _> =
@@ -270,22 +317,28 @@ impl TaskStreamCalls {
                 Err(status) if status.code() == Code::Unavailable && Instant::now() < deadline => {
                     tokio::time::sleep(LEADER_RETRY_DELAY).await;
                 }
-                result => break result?.into_inner(),
+                result => return Ok(result?.into_inner()),
             }
-        };
-        match tokio::time::timeout(AGENT_TIMEOUT, agent_stream).await {
-            Ok(Ok(agent)) => Ok((
-                what,
-                reservation.id,
-                self.relay_from_agent(reservation, node_hostname, disconnect_effect, agent),
-            )),
-            Ok(Err(_)) | Err(_) => Err(Status::unavailable(format!(
-                "{node_hostname} did not respond within {} s: check that it can reach this manager \
-                 at {} and runs the same swarmd version",
-                AGENT_TIMEOUT.as_secs(),
-                self.operations.peers.own_address()
-            ))),
         }
+    }
+
+    /// Returns the function that has the leader record the failure of the request `begin`.
+    fn failure_report(
+        &self,
+        caller: Option<Caller>,
+        by: Principal,
+        begin: v1::BeginTaskStream,
+    ) -> FailureReport {
+        let calls = self.clone();
+        Box::new(move |reason| {
+            let failed = Some(v1::FailedTaskStream { begin: Some(begin), reason });
+            Box::pin(async move {
+                let request = v1::CallTaskRequest { failed, ..Default::default() };
+                if let Err(status) = calls.call_leader(caller, &by, request).await {
+                    tracing::debug!(%status, "cannot record a failed request in the audit trail");
+                }
+            })
+        })
     }
 
     /// Relays the agent's messages. If the connection breaks or this manager stops, the last item is an error.

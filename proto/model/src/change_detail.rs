@@ -190,7 +190,7 @@ impl fmt::Display for ChangeDetail {
             Self::TaskAccessed { node, command } => write!(f, "on {node}: {command}"),
             Self::Deployed(changes) => write_list(f, changes, "; "),
             Self::StackProgress { state, message } => write_progress(f, stack_state_label(*state), message),
-            Self::VolumeAccessed { node } => write!(f, "on {node}"),
+            Self::VolumeAccessed { node } => write!(f, "started on {node}"),
             Self::BackupsScheduled { location, every, keep } => {
                 write!(f, "to {location} every {every:?}, keeping the last {keep}")
             }

@@ -36,6 +36,8 @@ fn check_schedule(cluster: &Cluster, directory: &Path) {
     fs::create_dir(directory).unwrap();
     let failing = [&schedule[..], &["--pre-backup", "echo no; exit 3"]].concat();
     cluster.ctl_fails(&failing, 1, "failed with exit code 3: no");
+    let failures = cluster.ctl_ok(&["events", "--type", "volume", "--filter", "verb=backup failed"]);
+    assert!(failures.contains("failed with exit code 3"), "{failures}");
     let planned = cluster.ctl_ok(&[&schedule[..], &hook].concat());
     assert!(
         planned.contains("volume data is backed up every 2s, and the newest 1 will be kept"),

@@ -45,6 +45,8 @@ fn a_command_runs_in_any_task_through_any_manager(cluster: &Cluster) {
     cluster.ctl_fails("exec wbe true", 1, "did you mean web?");
     cluster.ctl_fails("exec web.1 bash", 127, "command not found: \"bash\"");
     cluster.ctl_fails("exec -u nobody web.1 true", 125, "has no user \"nobody\"");
+    let failures = cluster.ctl_ok(&["events", "--type", "task", "--filter", "verb=request failed"]);
+    assert!(failures.contains("exec: ") && failures.contains("command not found"), "{failures}");
     cluster.ctl_ok("service scale web=1");
     assert_eq!(cluster.ctl_ok("exec web echo -n only"), "only");
 

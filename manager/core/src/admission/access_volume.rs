@@ -8,6 +8,9 @@ use crate::store::Action;
 pub use crate::store::VolumeAccessKind;
 use crate::views::{ApiError, lookup};
 
+/// The maximum length of the name and of the reason in the record of a failure.
+const MAX_RECORDED_CHARS: usize = 256;
+
 /// The ID of the hold under which a request replaces data.
 #[derive(Debug, Clone)]
 pub enum AccessHold {
@@ -25,6 +28,26 @@ pub struct AccessVolume {
     /// Whether the files are replaced one by one, so that tasks with a read-only mount can keep running.
     pub allows_readers: bool,
     pub hold: Option<AccessHold>,
+}
+
+/// Records that an export, backup, import or restore failed. The volume's backup schedule is not affected.
+#[derive(Debug, Clone)]
+pub struct RecordFailedVolumeAccess {
+    pub volume: String,
+    pub access: VolumeAccessKind,
+    pub reason: String,
+}
+
+impl Command for RecordFailedVolumeAccess {
+    type Response = ();
+
+    fn admit(self, admission: &mut Admission<'_>) -> Result<AdmissionDecision, ApiError> {
+        admission.require_cluster()?;
+        let truncate = |text: &str| text.chars().take(MAX_RECORDED_CHARS).collect();
+        let (volume, reason) = (truncate(&self.volume), truncate(&self.reason));
+        let action = Action::RecordFailedVolumeAccess { volume, access: self.access, reason };
+        Ok(AdmissionDecision::propose_one(action, CommandSubject::Nothing))
+    }
 }
 
 impl Command for AccessVolume {

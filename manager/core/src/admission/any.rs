@@ -2,7 +2,7 @@
 
 use derive_more::From;
 
-use super::access_volume::AccessVolume;
+use super::access_volume::{AccessVolume, RecordFailedVolumeAccess};
 use super::hold::{AcceptMixedData, HoldVolumes, UpdateHold};
 use super::scope::{CheckScope, ScopeCheck, commands};
 use super::{Admission, AdmissionDecision, Command};
@@ -105,6 +105,7 @@ any_command! {
     RemoveFile => remove_file,
     CreateVolume => create_volume,
     AccessVolume => access_volume,
+    RecordFailedVolumeAccess => record_failed_volume_access,
     HoldVolumes => hold_volumes,
     UpdateHold => update_hold,
     AcceptMixedData => accept_mixed_data,

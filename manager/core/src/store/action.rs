@@ -295,6 +295,12 @@ pub(crate) enum Action {
         #[serde(rename = "visit")]
         access: VolumeAccessKind,
     },
+    /// Records in the audit trail that an access to a volume's data failed. Changes no state.
+    RecordFailedVolumeAccess {
+        volume: String,
+        access: VolumeAccessKind,
+        reason: String,
+    },
     SetBackups {
         volume: String,
         schedule: Option<Box<BackupSchedule>>,

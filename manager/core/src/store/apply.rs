@@ -278,7 +278,9 @@ impl Store {
             Action::RecordTokenUse { operator, job: _ } => self.record_token_use(stamp, operator),
             Action::RemoveOperator { operator, by } => self.remove_operator(stamp, operator, by),
             Action::PutImage(image) => self.put_image(stamp, image),
-            Action::RecordFailedBuild { .. } => Ok(StoreChange::Nothing),
+            Action::RecordFailedBuild { .. } | Action::RecordFailedVolumeAccess { .. } => {
+                Ok(StoreChange::Nothing)
+            }
             Action::RemoveImage { name } => self.remove_image(name),
             Action::CreateFile { file, content } => self.create_file(stamp, *file, content),
             Action::UpdateFile { file, base, labels, content } => {

@@ -49,7 +49,8 @@
 //!   stack's services; the route ports that a finished task served; the trash; the storage of project paths; volumes
 //!   and slots that no container has used; service kinds; the limits that a node cannot apply; CPU bursts; retries
 //!   of routes; the replacement of outliers; updates that fail by their requests; images in cluster backups; rebuilds;
-//!   verifications of backups; nodes whose MTU is too small for IPv6.
+//!   verifications of backups; nodes whose MTU is too small for IPv6; failed volume operations; empty entrypoints
+//!   and unset variables, which clients omit in older formats (`empty_values` in the model).
 
 #[macro_use]
 mod macros;
@@ -181,6 +182,7 @@ enums! {
         #[since(3, "secrets and configs")] RemoveFile { file },
         #[since(3, "volumes")] CreateVolume(volume),
         #[since(3, "volumes")] AccessVolume { volume, node, access },
+        #[since(15, "events of failed volume operations")] RecordFailedVolumeAccess { volume, access, reason },
         #[since(5, "volume backup --every")] SetBackups { volume, schedule },
         #[since(5, "volume backup --every")] RecordBackup { volume, failure, #[since(14, "consistent backups")] inconsistency },
         #[since(3, "volumes")] RemoveVolume { name, #[since(15, "")] trash },

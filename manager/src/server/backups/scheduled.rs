@@ -16,6 +16,7 @@ use tokio::sync::oneshot;
 use tonic::{Request, Status};
 
 use crate::operations::Operations;
+use crate::server::failed_streams::RecordsOwnFailure;
 use crate::server::task_streams::TaskStreamCalls;
 
 /// The longest time without a report from the node, which sends none while it reads a backup back.
@@ -123,6 +124,7 @@ impl Operations {
         let until_closed = stream::once(closed).filter_map(|_| std::future::ready(None));
         let mut request = Request::new(stream::iter([begin]).chain(until_closed));
         schedule.by.clone().map(|by| request.extensions_mut().insert(by));
+        request.extensions_mut().insert(RecordsOwnFailure);
         let calls = TaskStreamCalls { operations: self.clone(), forwarder: self.forwarder() };
         let status_text = |status: Status| status.message().to_owned();
         let mut client = TaskStreamsClient::new(TaskStreamsServer::new(calls));

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use swarm_manager_core::api::{
-    CreateVolume, GetVolume, ListBackupSchedules, RecordBackup, RelocateService, RemoveVolume, SetBackups,
-    SetBindPaths, check_backup_location,
+    CreateVolume, EventQuery, GetVolume, ListBackupSchedules, QueryStart, RecordBackup,
+    RecordFailedVolumeAccess, RelocateService, RemoveVolume, SetBackups, SetBindPaths, VolumeAccessKind,
+    check_backup_location,
 };
 use swarm_model::{
     Actor, Availability, BackupLocation, BackupSchedule, OperatorRole, Principal, Timestamp, VolumeScope,
@@ -68,7 +69,14 @@ fn schedule_is_stored_with_its_volume_and_records_results() {
         (failed.last_success_at, &*failed.failure.as_ref().expect("a failure").reason),
         (began.last_success_at, "it is full")
     );
-    // The destination is unchanged, so the recorded results are kept.
+    let (volume, access, reason) = ("data".to_owned(), VolumeAccessKind::BackUp, "denied".to_owned());
+    world.command(RecordFailedVolumeAccess { volume, access, reason }).expect("it is noted");
+    let query =
+        EventQuery { start: QueryStart::Newest, kinds: vec![swarm_model::ObjectKind::Volume], limit: 1 };
+    let events = world.query(query).expect("they are listed");
+    let swarm_model::EventPayload::Change(change) = &events[0].event.payload else { panic!("{events:?}") };
+    assert_eq!((&*change.verb, &*change.description()), ("backup failed", "denied"));
+    // The failure of a manual backup is not that of the schedule. The destination is unchanged, so the recorded results are kept.
     let changed = set_schedule(&mut world, Some(backup_schedule(2, "/mnt/nas", ""))).expect("it is set");
     assert_eq!(changed, Some(BackupSchedule { every: HOUR * 2, ..failed }));
     world.command(note(None)).expect("it is noted");

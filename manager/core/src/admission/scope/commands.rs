@@ -7,7 +7,7 @@ use swarm_model::{BackupSchedule, FileKind, FileObject, Service, ServiceSpec, St
 
 use super::names::add_owner;
 use super::{CheckScope, ScopeCheck, Verdict, not_found};
-use crate::admission::access_volume::{AccessVolume, VolumeAccessKind};
+use crate::admission::access_volume::{AccessVolume, RecordFailedVolumeAccess, VolumeAccessKind};
 use crate::admission::autoscale::WakeService;
 use crate::admission::backup::{RecordBackup, SetBackups};
 use crate::admission::canary::PromoteService;
@@ -190,6 +190,13 @@ pub fn access_volume(check: &ScopeCheck<'_, '_>, command: &mut AccessVolume) -> 
         VolumeAccessKind::Import | VolumeAccessKind::Restore => check.check_volume(volume)?,
     }
     check.check_no_host_path(volume)
+}
+
+pub fn record_failed_volume_access(
+    check: &ScopeCheck<'_, '_>,
+    command: &mut RecordFailedVolumeAccess,
+) -> Verdict {
+    check.check_own(ResourceKind::Volume, &command.volume)
 }
 
 /// A new schedule passes [`ScopeCheck::check_schedule`] later, as that of a deployment does.

@@ -410,6 +410,8 @@ fn a_foreign_target_is_not_found_by_name_id_or_prefix() {
             }
             .into(),
         );
+        let (volume, reason) = (name.to_owned(), String::new());
+        commands.push(crate::api::RecordFailedVolumeAccess { volume, access, reason }.into());
         commands.push(SetBackups { volume: name.to_owned(), schedule: None }.into());
         commands.push(RecordBackup { volume: name.to_owned(), failure: None, inconsistency: None }.into());
     }

@@ -254,6 +254,15 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
             };
             volume(verb, name, Detail::VolumeAccessed { node: host(node) })
         }
+        Action::RecordFailedVolumeAccess { volume: name, access, reason } => {
+            let verb = match access {
+                VolumeAccessKind::Export => Verb::ExportFailed,
+                VolumeAccessKind::Import => Verb::ImportFailed,
+                VolumeAccessKind::BackUp => Verb::BackupFailed,
+                VolumeAccessKind::Restore => Verb::RestoreFailed,
+            };
+            volume(verb, name, Detail::Message(short(reason)))
+        }
         Action::RecordBackup { volume: name, failure: Some(reason), .. } => {
             volume(Verb::BackupFailed, name, Detail::Message(short(reason)))
         }
