@@ -11,6 +11,7 @@ mod mounts;
 use std::path::PathBuf;
 
 use swarm_image::ImageConfig;
+use swarm_model::empty_values::{effective_command, unsets_variable};
 use swarm_model::{
     Assignment, ContainerSpec, EngineDescription, GenericDemand, NodeId, PrivilegeProfile, TaskSpec,
     TemplateContext, TemplateError, resource_env_var,
@@ -157,15 +158,9 @@ pub(crate) fn stop_signal(
     spec.stop_signal.as_deref().or_else(image_signal).map_or(Ok(Signal::TERM), str::parse)
 }
 
-/// Returns the command line. A spec's entrypoint also discards the image's command, as in Docker.
 fn resolve_command(spec: &ContainerSpec, image: &ImageConfig) -> Result<Vec<String>, ContainerError> {
-    let (entrypoint, default_args) = match spec.entrypoint.as_slice() {
-        [] => (image.entrypoint.as_slice(), image.cmd.as_slice()),
-        // As in Docker, an empty entrypoint discards both the image's entrypoint and its command.
-        [none] if none.is_empty() => (&[][..], &[][..]),
-        own => (own, &[][..]),
-    };
-    let args = if spec.args.is_empty() { default_args } else { &spec.args };
+    let (entrypoint, args) =
+        effective_command((&spec.entrypoint, &spec.args), (&image.entrypoint, &image.cmd));
     let command: Vec<String> = entrypoint.iter().chain(args).cloned().collect();
     match command.first() {
         Some(program) if !program.is_empty() => Ok(command),
@@ -187,7 +182,7 @@ fn resource_variables(assignment: &Assignment) -> Vec<String> {
         .collect()
 }
 
-/// Merges the variables of the image, the agent and the spec, in that order. The last value of a name wins.
+/// Merges the variables of the image, the agent and the spec, in that order. The last entry of a name wins.
 fn merge_environment(
     image: &ImageConfig,
     agent: Vec<String>,
@@ -200,7 +195,9 @@ fn merge_environment(
         let name = |variable: &str| variable.split('=').next().unwrap_or_default().to_owned();
         let variable_name = name(&variable);
         variables.retain(|earlier| name(earlier) != variable_name);
-        variables.push(variable);
+        if !unsets_variable(&variable) {
+            variables.push(variable);
+        }
     }
     variables
 }

@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use crate::error::{Error, Result};
 pub use crate::to_docker::str_or_empty;
+pub use mount::labelled_volume;
 pub use network::network_request;
 pub use older_clients::keep_unknown_fields;
 pub use options::Warnings;

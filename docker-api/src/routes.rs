@@ -25,6 +25,7 @@ mod live_changes;
 mod logs;
 mod networks;
 mod nodes;
+mod older_nodes;
 mod registry_auth;
 mod services;
 mod stats;
@@ -32,6 +33,7 @@ mod storage;
 mod swarm;
 mod system;
 mod tasks;
+mod volume_labels;
 mod volumes;
 
 use axum::Router;

@@ -187,6 +187,11 @@ pub fn env(text: &str) -> Result<Option<String>, String> {
     }
 }
 
+/// Like [`env`], but an unset `KEY` stays without a value, so that it removes the image's variable.
+pub fn container_env(text: &str) -> Result<Option<String>, String> {
+    Ok(env(text)?.or_else(|| (!text.is_empty()).then(|| text.to_owned())))
+}
+
 /// Reads an environment file with `KEY=VALUE` lines and `#` comments.
 pub fn env_file(path: &str) -> Result<Vec<String>, String> {
     let text = std::fs::File::open(path).and_then(|file| text_file::read(file, MAX_ENV_FILE_BYTES));
@@ -412,6 +417,13 @@ pub fn host_entry(text: &str) -> Result<v1::HostEntry, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_unset_variable_keeps_its_name() {
+        assert_eq!(container_env("SWARM_NEVER_SET").unwrap().unwrap(), "SWARM_NEVER_SET");
+        assert_eq!(container_env("A=").unwrap().unwrap(), "A=");
+        assert_eq!(container_env(""), Ok(None));
+    }
 
     #[test]
     fn commands_are_split_as_in_a_shell() {

@@ -92,6 +92,12 @@ fn the_specs_environment_wins_and_templates_are_expanded() {
 }
 
 #[test]
+fn a_name_without_a_value_removes_the_variable() {
+    let spec = build(|spec| spec.env = ["A", "HOSTNAME", "B=", "UNKNOWN"].map(str::to_owned).into()).unwrap();
+    assert_eq!(spec.env, ["B="]);
+}
+
+#[test]
 fn assigned_generic_resources_appear_in_the_environment() {
     let mut task = assignment_with(|spec| {
         spec.generic_resources =

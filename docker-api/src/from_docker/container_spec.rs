@@ -36,10 +36,7 @@ pub(super) fn convert_container(
         sysctls, capability_add, capability_drop, ulimits,
     } = spec;
     reject_if_set(&[("--isolation hyperv", str_or_empty(&isolation) == "hyperv")])?;
-    warnings.ignored_if_set(&[
-        ("--isolation", str_or_empty(&isolation) == "process"),
-        ("a variable without \"=\"", env.iter().flatten().any(|variable| !variable.contains('='))),
-    ]);
+    warnings.ignored_if_set(&[("--isolation", str_or_empty(&isolation) == "process")]);
     let privileges = convert_privileges(privileges.unwrap_or_default(), warnings)?;
     let secrets = secrets.into_iter().flatten().map(|it| to_file_use(v1::FileKind::Secret, it, catalog));
     let configs = configs.into_iter().flatten().filter_map(|config| as_secret(config, warnings));
@@ -54,7 +51,7 @@ pub(super) fn convert_container(
         image: Some(merge_image_ref(image.unwrap_or_default(), current.image)),
         entrypoint: command.unwrap_or_default(),
         args: args.unwrap_or_default(),
-        env: env_with_values(env),
+        env: env.into_iter().flatten().filter(|entry| !entry.is_empty()).collect(),
         workdir: dir.unwrap_or_default(),
         user: user.unwrap_or_default(),
         groups: groups.unwrap_or_default(),
@@ -131,11 +128,6 @@ fn merge_capabilities(names: Vec<String>, current: Vec<String>) -> Vec<String> {
         names.iter().map(|name| name.to_uppercase().replacen("CAP_", "", 1)).collect()
     };
     if set(&names) == set(&current) { current } else { names }
-}
-
-/// Drops variables that have a name but no value.
-fn env_with_values(env: Option<Vec<String>>) -> Vec<String> {
-    env.into_iter().flatten().filter(|variable| variable.contains('=')).collect()
 }
 
 fn merge_image_ref(name: String, current: Option<v1::ImageRef>) -> v1::ImageRef {

@@ -1,5 +1,7 @@
 //! Mounts, in Docker's three forms: `--mount`, `--volume` and `--tmpfs`.
 
+use std::collections::BTreeMap;
+
 use bollard_stubs::models as docker;
 use swarm_proto::v1;
 use swarm_proto::v1::mount::{Kind, Tmpfs};
@@ -26,7 +28,7 @@ fn mount(mount: docker::Mount) -> Result<v1::Mount> {
         consistency: _,
         image_options: _,
     } = mount;
-    // `warn_mount` handles the fields that these two patterns skip.
+    // `warn_mount` and `labelled_volume` handle the fields that these two patterns skip.
     let docker::MountBindOptions {
         create_mountpoint,
         non_recursive,
@@ -80,13 +82,21 @@ fn mount(mount: docker::Mount) -> Result<v1::Mount> {
     Ok(mount)
 }
 
+/// Returns the name and the labels of the mount's volume, if the mount has labels and names one volume.
+pub fn labelled_volume(mount: &docker::Mount) -> Option<(&str, BTreeMap<String, String>)> {
+    let name = mount.source.as_deref().filter(|name| swarm_model::check_volume_name(name).is_ok())?;
+    let labels = sorted_map(mount.volume_options.as_ref()?.labels.clone());
+    (!labels.is_empty()).then_some((name, labels))
+}
+
 pub(super) fn warn_mount(mount: &docker::Mount, warnings: &mut Warnings) {
+    let has_labels = mount.volume_options.as_ref().is_some_and(|volume| is_set(&volume.labels));
     let bind = mount.bind_options.clone().unwrap_or_default();
     warn_propagation(str_or_empty(&bind.propagation), warnings);
     warnings.ignored_if_set(&[
         // A read-only mount is always read-only recursively.
         ("bind-recursive=writable", is_set(&bind.read_only_non_recursive)),
-        ("volume-label", mount.volume_options.as_ref().is_some_and(|volume| is_set(&volume.labels))),
+        ("volume-label on an anonymous or per-task volume", has_labels && labelled_volume(mount).is_none()),
     ]);
     for option in mount.tmpfs_options.iter().flat_map(|tmpfs| &tmpfs.options).flatten() {
         warn_tmpfs_option(&option.join("="), warnings);

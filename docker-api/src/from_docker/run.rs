@@ -11,6 +11,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bollard_stubs::models as docker;
+use swarm_model::empty_values::unsets_variable;
 use swarm_model::{DockerContainer, SystemFields};
 use swarm_proto::v1;
 use swarm_proto::v1::mount::Kind;
@@ -255,7 +256,8 @@ pub fn is_covered_by(shown: &v1::ServiceSpec, stored: &v1::ServiceSpec) -> bool 
     let ports: BTreeSet<_> = stored.ports.iter().map(|it| (it.target, it.published, &it.host_ips)).collect();
     let variables: BTreeSet<_> = b.env.iter().collect();
     a.mounts.iter().all(is_mounted)
-        && a.env.iter().all(|variable| variables.contains(variable))
+        // Earlier releases stored a variable without a value only in the record. Such an entry adds nothing.
+        && a.env.iter().all(|variable| variables.contains(variable) || unsets_variable(variable))
         && shown.ports.iter().all(|it| ports.contains(&(it.target, it.published, &it.host_ips)))
         && effects(a.clone()) == effects(b.clone())
 }

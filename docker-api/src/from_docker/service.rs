@@ -28,6 +28,13 @@ pub struct SentServiceSpec {
     endpoint_spec: Option<docker::EndpointSpec>,
 }
 
+impl SentServiceSpec {
+    pub fn mounts(&self) -> &[docker::Mount] {
+        let container = self.task_template.as_ref().and_then(|task| task.container_spec.as_ref());
+        container.and_then(|it| it.mounts.as_deref()).unwrap_or_default()
+    }
+}
+
 pub fn service_spec(
     spec: SentServiceSpec,
     current: v1::ServiceSpec,

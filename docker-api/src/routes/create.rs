@@ -9,7 +9,7 @@ use swarm_model::Id;
 use swarm_proto::v1;
 
 use super::lifecycle::edit_service;
-use super::{anonymous_volumes, storage};
+use super::{anonymous_volumes, older_nodes, storage, volume_labels};
 use crate::call::ApiCall;
 use crate::cluster::Cluster;
 use crate::container::Container;
@@ -87,6 +87,9 @@ impl Draft<'_> {
             named.map_err(|error| self.image_error(error))?;
         }
         storage::prepare_container(self.cluster, &mut spec).await?;
+        if let Some(warning) = older_nodes::adapt_service(self.cluster, &mut spec).await? {
+            warnings.push(warning);
+        }
         let constraints =
             &mut spec.task.get_or_insert_default().placement.get_or_insert_default().constraints;
         // Nodes run the image of their own platform. `OS[/ARCH[/VARIANT]]` therefore chooses the node.
@@ -98,6 +101,10 @@ impl Draft<'_> {
     }
 
     async fn create(&self, spec: v1::ServiceSpec, warnings: &mut Warnings) -> Result<v1::Service> {
+        let mounts = self.request.host.mounts.as_deref().unwrap_or_default();
+        for warning in volume_labels::create_volumes(self.cluster, mounts, &spec).await? {
+            warnings.push(warning);
+        }
         let requested = format_14_options(Some(&spec));
         let request = v1::CreateServiceRequest { spec: Some(spec), request_id: self.id.to_owned() };
         // Omit the managers' warnings, which recommend flags that `docker run` does not have.

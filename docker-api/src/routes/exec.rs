@@ -107,9 +107,11 @@ impl RunningExec {
 
     async fn open(&self, call: &ApiCall, stdin: bool) -> Result<TaskStream> {
         let config = &self.exec.config;
+        let mut env = config.env.iter().flatten().filter(|entry| !entry.is_empty()).cloned().collect();
+        super::older_nodes::adapt_environment(call.cluster(), &mut env).await?;
         let command = v1::ExecCommand {
             args: config.cmd.clone().unwrap_or_default(),
-            env: config.env.iter().flatten().filter(|variable| variable.contains('=')).cloned().collect(),
+            env,
             user: str_or_empty(&config.user).to_owned(),
             workdir: str_or_empty(&config.working_dir).to_owned(),
             stdin,

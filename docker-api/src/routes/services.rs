@@ -5,7 +5,7 @@ use bollard_stubs::models as docker;
 use serde_json::{Value, json};
 use swarm_proto::v1;
 
-use super::{registry_auth, storage};
+use super::{older_nodes, registry_auth, storage, volume_labels};
 use crate::call::ApiCall;
 use crate::cluster::Cluster;
 use crate::error::{Error, Result};
@@ -125,10 +125,15 @@ async fn convert(
     current: &v1::ServiceSpec,
     catalog: &Catalog,
 ) -> Result<(v1::ServiceSpec, Vec<String>)> {
+    let mounts = sent.mounts().to_vec();
     let mut conversion = Conversion::new(sent, current, catalog)?;
     check_files_exist(&conversion.spec, catalog)?;
     storage::resolve_volumes(call.cluster(), &mut conversion.spec).await?;
-    Ok(conversion.finish(current, catalog, call.version))
+    let unsupported = older_nodes::adapt_service(call.cluster(), &mut conversion.spec).await?;
+    let (spec, mut warnings) = conversion.finish(current, catalog, call.version);
+    warnings.extend(unsupported);
+    warnings.extend(volume_labels::create_volumes(call.cluster(), &mounts, &spec).await?);
+    Ok((spec, warnings))
 }
 
 /// Reports a missing secret or config with status 400, because clients take 404 to mean the service or its image.

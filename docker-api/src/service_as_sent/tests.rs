@@ -85,7 +85,7 @@ fn other_options() -> Vec<(&'static str, Value, bool)> {
         ("T/LogDriver", json!({"Name": "none"}), true),
         ("C/Image", json!("docker.io/library/app"), false),
         ("C/Image", json!("app@sha256:1"), false),
-        ("C/Env", json!(["A", "B=1"]), true),
+        ("C/Env", json!(["A", "B=1"]), false),
         ("C/Init", json!(false), false),
         ("C/Hosts", json!(["10.0.0.1 a b"]), false),
         ("C/Healthcheck", json!({}), false),
@@ -196,6 +196,17 @@ fn an_option_with_an_effect_needs_no_record_and_causes_no_warning() {
         let shown = read_back(&v1::ServiceSpec { docker_as_sent: String::new(), ..stored }, &catalog());
         assert_eq!((shown.pointer(&pointer(place)), warnings), (Some(&value), Vec::new()), "{place}");
     }
+}
+
+#[test]
+fn a_variable_that_an_earlier_release_ignored_replaces_no_task() {
+    let sent = request([("C/Env", json!(["A", "B=1"]))]);
+    let (mut earlier, _) = create(&sent);
+    assert_eq!(container(&mut earlier).env.remove(0), "A");
+    earlier.docker_as_sent = record(sent.clone(), &earlier, &catalog()).unwrap();
+    assert_eq!(store(&sent, &earlier, "sha256:1").0.task, earlier.task);
+    let changed = request([("C/Env", json!(["A", "B=1"])), ("C/User", json!("u"))]);
+    assert_eq!(container(&mut store(&changed, &earlier, "sha256:1").0).env, ["A", "B=1"]);
 }
 
 #[test]

@@ -165,13 +165,9 @@ fn effective_command<'a>(
     options: &'a v1::ContainerSpec,
     image: &'a docker::ImageConfig,
 ) -> (&'a [String], &'a [String]) {
-    let image_entrypoint = image.entrypoint.as_deref().unwrap_or_default();
-    match (options.entrypoint.as_slice(), options.args.as_slice()) {
-        ([], []) => (image_entrypoint, image.cmd.as_deref().unwrap_or_default()),
-        ([], args) => (image_entrypoint, args),
-        ([only], args) if only.is_empty() => (&[], args),
-        both => both,
-    }
+    let defaults =
+        (image.entrypoint.as_deref().unwrap_or_default(), image.cmd.as_deref().unwrap_or_default());
+    swarm_model::empty_values::effective_command((&options.entrypoint, &options.args), defaults)
 }
 
 /// Adds to `config` what the container inherits from its image and its task.

@@ -19,11 +19,11 @@ use crate::{
 #[serde(default)]
 pub struct ContainerSpec {
     pub image: ImageRef,
-    /// Replaces the image's entrypoint if not empty.
+    /// Replaces the image's entrypoint if not empty. [`crate::empty_values`] has the values that remove it.
     pub entrypoint: Vec<String>,
     /// Replaces the image's command if not empty.
     pub args: Vec<String>,
-    /// `KEY=VALUE` entries that override the image's environment.
+    /// `KEY=VALUE` entries that override the image's environment. A `KEY` without `=` removes that variable.
     pub env: Vec<String>,
     pub workdir: Option<String>,
     /// `uid[:gid]` or `name[:group]`.

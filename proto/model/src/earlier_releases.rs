@@ -3,17 +3,20 @@
 //! A release that translates an existing Compose key differently adds the difference here. An upgrade then changes no
 //! deployed service, and `up` works while nodes run the earlier release.
 
-use crate::{MountKind, ServiceSpec};
+use crate::{MountKind, ServiceSpec, empty_values};
 
 impl ServiceSpec {
     /// Changes the spec into the one that the release with state format `format` derives from the same Compose service.
     /// Returns the settings of the file that then have no effect, as phrases for a warning.
     pub fn translate_like_release(&mut self, format: u32) -> Vec<String> {
-        // Format 14 rejected the settings that are new since, so no file of that release has them.
-        if format >= 14 {
-            return Vec::new();
-        }
         let mut ignored = Vec::new();
+        if format < empty_values::FORMAT {
+            ignored.extend(self.task.container.remove_empty_values());
+        }
+        // Format 14 rejected the other settings that are new since, so no file of that release has them.
+        if format >= 14 {
+            return ignored;
+        }
         let container = &mut self.task.container;
         for mount in &mut container.mounts {
             let target = &mount.target;

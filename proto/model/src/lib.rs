@@ -20,6 +20,7 @@ mod docker_api;
 mod downtime;
 mod earlier_releases;
 mod ejection;
+pub mod empty_values;
 mod encryption;
 mod event;
 mod failure;

@@ -91,7 +91,7 @@ pub struct DeviceFile {
 #[derive(Debug)]
 pub struct Process {
     pub args: Vec<String>,
-    /// The variables as `NAME=value`. A later entry overrides an earlier one.
+    /// The variables as `NAME=value`. A later entry overrides an earlier one, or without `=` removes it.
     pub env: Vec<String>,
     /// The working directory, which is created if missing. Empty means `/`.
     pub cwd: String,

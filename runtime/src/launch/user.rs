@@ -46,13 +46,14 @@ pub fn resolve(root: &RootFs, identity: &UserIdentity) -> Result<User, Failure> 
 }
 
 impl User {
-    /// Returns `entries` with only the last value of each variable, plus defaults for `PATH` and `HOME`.
+    /// Returns `entries` with only the last value of each variable, plus defaults for `PATH` and `HOME`. A name
+    /// without `=` removes the variable.
     pub fn complete_environment(&self, entries: &[String]) -> Vec<String> {
         let mut environment = Vec::with_capacity(entries.len() + 2);
         for (index, entry) in entries.iter().enumerate() {
             let name = entry.split('=').next().unwrap_or_default();
             let same = |later: &String| later.split('=').next() == Some(name);
-            if !entries[index + 1..].iter().any(same) {
+            if entry.contains('=') && !entries[index + 1..].iter().any(same) {
                 environment.push(entry.clone());
             }
         }
@@ -234,7 +235,7 @@ mod tests {
     #[test]
     fn the_last_duplicate_variable_wins_and_defaults_are_added() {
         let user = find_user(PASSWD, GROUP, "web", &[]).unwrap();
-        let entries = ["A=1", "B=2", "A=3"].map(str::to_owned);
+        let entries = ["A=1", "B=2", "C=1", "A=3", "C"].map(str::to_owned);
         let expect = ["B=2", "A=3", &format!("PATH={DEFAULT_PATH}"), "HOME=/var/www"];
         assert_eq!(user.complete_environment(&entries), expect);
     }

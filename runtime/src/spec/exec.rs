@@ -9,7 +9,7 @@ use super::{InvalidSpec, check_arguments, check_environment};
 pub struct ExecSpec {
     /// The command and its arguments. A command without a slash is looked up in `PATH`.
     pub args: Vec<String>,
-    /// `NAME=value` entries that are added to the container's environment.
+    /// `NAME=value` entries that are added to the container's environment. A `NAME` without `=` removes that variable.
     #[serde(default)]
     pub env: Vec<String>,
     /// `uid[:gid]` or `name[:group]`, resolved in the container. `None` means the container's user.
@@ -33,7 +33,9 @@ impl ExecSpec {
     /// Checks everything that does not depend on the container, and reports the first invalid field.
     pub fn validate(&self) -> Result<(), InvalidSpec> {
         check_arguments(&self.args)?;
-        check_environment(&self.env)?;
+        let with_value =
+            |entry: &String| if entry.contains('=') { entry.clone() } else { format!("{entry}=") };
+        check_environment(&self.env.iter().map(with_value).collect::<Vec<_>>())?;
         match &self.cwd {
             Some(cwd) if !cwd.starts_with('/') => {
                 Err(InvalidSpec { field: "cwd", reason: format!("{cwd:?} is not an absolute path") })

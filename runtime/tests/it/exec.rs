@@ -62,10 +62,10 @@ fn user_directory_and_environment_default_to_the_containers() {
     let given = ExecSpec {
         user: Some("0:adm".to_owned()),
         cwd: Some("/etc".to_owned()),
-        env: ["B=3", "C=4"].map(str::to_owned).to_vec(),
+        env: ["A", "B=3", "C=4"].map(str::to_owned).to_vec(),
         ..script
     };
-    assert_eq!(output(&container, &given), "0\n4\n4\n/etc\n1 3 4 /root\n");
+    assert_eq!(output(&container, &given), "0\n4\n4\n/etc\n3 4 /root\n");
     host.runtime.remove("given").unwrap();
 }
 

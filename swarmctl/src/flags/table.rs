@@ -129,7 +129,7 @@ static DEFINITIONS: &[FlagDefinition] = &[
     value_flag("entrypoint", "COMMAND", "Override the image's entrypoint; '' for none",
         |spec, text| { container(spec).entrypoint = parse::entrypoint(text); Ok(()) }),
     list_flag("env", ("KEY=VALUE", "KEY"), "Environment variable; templates such as {{.Task.Slot}} are expanded",
-        |spec, text| { if let Some(it) = parse::env(text)? { upsert_variable(&mut container(spec).env, it); } Ok(()) },
+        |spec, text| { if let Some(it) = parse::container_env(text)? { upsert_variable(&mut container(spec).env, it); } Ok(()) },
         |spec, key| remove_matching(&mut container(spec).env, |entry| variable_name(entry) == key)).short('e'),
     value_flag("workdir", "DIR", "Working directory in the container",
         |spec, text| { text.clone_into(&mut container(spec).workdir); Ok(()) }).short('w'),

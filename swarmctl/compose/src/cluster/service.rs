@@ -3,7 +3,7 @@
 use swarm_model::{
     Command, Constraint, Device, EndpointMode, FailureAction, FileKind, GenericDemand, HealthCheck,
     HealthTest, Hook, LogDriver, Platform, RestartCondition, ServiceMode, SpreadBy, Ulimit, UpdateOrder,
-    UpdatePolicy, split_device_name,
+    UpdatePolicy, empty_values, split_device_name,
 };
 
 use super::draft::{
@@ -30,7 +30,7 @@ pub static KEY_RULES: &[KeyRule<ServiceDraft>] = &[
     approximated("pull_policy", "ignored; tags are resolved at deployment (see --pull), so all nodes run the same image", |_, _| Ok(true)),
     approximated("pull_refresh_after", "ignored; tags are resolved at deployment (see --pull)", |_, _| Ok(true)),
     supported("platform", |it, node| { it.task().placement.platforms = vec![parse_platform(node)?]; Ok(()) }),
-    supported("entrypoint", |it, node| { it.container().entrypoint = read_strings(node); Ok(()) }),
+    supported("entrypoint", |it, node| { it.container().entrypoint = entrypoint(node); Ok(()) }),
     supported("command", |it, node| { it.container().args = read_strings(node); Ok(()) }),
     with_details("Docker Swarm's node, service and task templates are expanded, e.g. {{.Node.Hostname}}", supported("environment", |it, node| { it.container().env = environment(node); Ok(()) })),
     supported("working_dir", |it, node| { it.container().workdir = Some(text(node)); Ok(()) }),
@@ -241,9 +241,20 @@ pub static KEY_RULES: &[KeyRule<ServiceDraft>] = &[
     }),
 ];
 
+fn entrypoint(node: &Node) -> Vec<String> {
+    match read_strings(node) {
+        none if none.is_empty() && node.value != Value::Null => empty_values::without_entrypoint(),
+        words => words,
+    }
+}
+
+/// A variable that has no value, not even in the client's environment, removes the image's variable.
 pub fn environment(node: &Node) -> Vec<String> {
-    let variables = node.map().into_iter().flatten().filter_map(|(name, value)| Some((name, value.text()?)));
-    variables.map(|(name, value)| format!("{name}={}", escape_other_templates(value))).collect()
+    let entry = |(name, value): (&String, &Node)| match value.text() {
+        Some(value) => Some(format!("{name}={}", escape_other_templates(value))),
+        None => (!name.is_empty()).then(|| name.clone()),
+    };
+    node.map().into_iter().flatten().filter_map(entry).collect()
 }
 
 /// Escapes each `{{` that starts no Docker Swarm template, e.g. `{{.Node.Hostname}}`, so that it is passed unchanged.

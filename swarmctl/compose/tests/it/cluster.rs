@@ -52,6 +52,15 @@ fn check_rejected(service: &str, expected: &str) {
 }
 
 #[test]
+fn an_empty_entrypoint_differs_from_an_absent_one() {
+    for (value, expected) in
+        [("[]", r#"["", ""]"#), ("''", r#"["", ""]"#), ("['']", r#"[""]"#), ("null", "[]")]
+    {
+        check(&format!("entrypoint: {value}"), &[("/task/container/entrypoint", expected)]);
+    }
+}
+
+#[test]
 fn container_keys_are_translated() {
     let container = "/task/container";
     let at = |path: &str| format!("{container}{path}");
@@ -60,7 +69,7 @@ fn container_keys_are_translated() {
         &[
             (&at("/args"), r#"["run", "-x"]"#),
             (&at("/entrypoint"), r#"["sh"]"#),
-            (&at("/env"), r#"["A=b {{\"{{\"}}.x}}", "B={{ .Node.ID }}{{\"{{\"}}"]"#),
+            (&at("/env"), r#"["A=b {{\"{{\"}}.x}}", "B={{ .Node.ID }}{{\"{{\"}}", "NONE"]"#),
             (&at("/workdir"), r#""/w""#),
             (&at("/hostname"), r#""h.d""#),
         ],

@@ -386,6 +386,27 @@ fn an_upgrade_changes_no_service_until_its_own_definition_changes() {
 }
 
 #[test]
+fn empty_values_that_format_14_ignored_replace_no_task() {
+    let mut world = old_cluster(81);
+    for host in 0..2 {
+        world.agents[host].state_format = 14;
+        world.restart_agent(host);
+    }
+    world.run_until("the cluster has the format", |world| state_format(world) == 14);
+    let mut web = specs::service("shop_web", 1);
+    web.task.container.entrypoint = swarm_model::empty_values::without_entrypoint();
+    web.task.container.env = vec!["UNSET".to_owned()];
+    let stack = specs::stack("shop", &[&web]);
+    crate::stacks::deploy_and_wait(&mut world, &stack);
+    (0..2).for_each(|host| upgrade(&mut world, host));
+    assert_eq!(world.command(deploy_request(&stack)).unwrap().changes.len(), 0);
+
+    let edited = specs::with_image(&web, "2");
+    crate::stacks::deploy_and_wait(&mut world, &specs::stack("shop", &[&edited]));
+    assert_eq!(world.service("shop_web").service.spec.task, edited.task);
+}
+
+#[test]
 fn a_setting_is_a_change_for_a_service_of_this_release() {
     let mut world = TestWorld::with_agents(79, 1, 1);
     let (db, mut web) = (specs::service("shop_db", 1), translated_differently("shop_web"));

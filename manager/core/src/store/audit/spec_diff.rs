@@ -170,7 +170,7 @@ impl SpecFields {
         self.set_text(FieldChange::IMAGE_FIELD, short_image_name(it));
         self.set_text("digest", it.image.digest.as_deref().unwrap_or_default().get(..19).unwrap_or_default());
         for line in &it.env {
-            let (key, value) = line.split_once('=').unwrap_or((line, ""));
+            let (key, value) = line.split_once('=').unwrap_or((line, "(unset)"));
             self.set_text(&format!("env.{key}"), quote_if_empty(value));
         }
         for usage in &it.files {
