@@ -32,6 +32,7 @@ mod parse;
 mod progress;
 mod prompt;
 mod published_ports;
+mod registry_auth;
 mod route_auth;
 mod route_urls;
 mod routes;
@@ -56,7 +57,7 @@ use swarm_model::terminal_text::is_terminal_control;
 
 use cli::invocation::{self, Invocation};
 use compose_mode::ComposeMode;
-use docker_hints::{command_hint, flag_hint};
+use docker_hints::command_hint;
 
 fn main() -> ExitCode {
     let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
@@ -113,10 +114,8 @@ fn report_failure(failure: &failure::Failure) -> ExitCode {
 
 fn report_usage_error(error: &clap::Error) -> ExitCode {
     // Skip clap's suggestion, which would turn the Docker flag into an image or service name.
-    if let Some(ContextValue::String(argument)) = error.get(ContextKind::InvalidArg)
-        && let Some((reason, next)) = flag_hint(argument)
-    {
-        return report_failure(&failure::Failure::usage(format!("{argument} {reason}")).hint(next));
+    if let Some(failure) = docker_hints::explain(error, std::env::args_os()) {
+        return report_failure(&failure);
     }
     // clap quotes arguments between its own colour codes, so only its plain text can be escaped.
     let has_control = |argument: std::ffi::OsString| argument.to_string_lossy().contains(is_terminal_control);

@@ -82,6 +82,9 @@ pub enum NodeCommand {
         nodes: Vec<String>,
         #[command(flatten)]
         list: ListArgs,
+        /// Show the IDs of services and nodes instead of their names
+        #[arg(long)]
+        no_resolve: bool,
     },
     /// Change a node's availability, role or labels
     Update {

@@ -36,12 +36,25 @@ impl WaitUntilArgs {
     }
 }
 
+/// The flags of `service create` and `service update` that do not change the spec.
+#[derive(Debug, Args)]
+pub struct ServiceRequestArgs {
+    /// Store your docker login for the image's registry as the cluster's login, unless the cluster has another user's
+    #[arg(long, action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true", hide_default_value = true, value_name = "true|false")]
+    pub with_registry_auth: bool,
+    /// Accepted for Docker compatibility; Linux has only the default isolation
+    #[arg(long = "isolation", hide = true, value_parser = ["default"])]
+    _isolation: Option<String>,
+}
+
 #[derive(Debug, Subcommand)]
 pub enum ServiceCommand {
     /// Create a service and wait until all its tasks run
     Create {
         #[command(flatten)]
         flags: Box<CreateFlags>,
+        #[command(flatten)]
+        request: ServiceRequestArgs,
         #[command(flatten)]
         wait: WaitArgs,
         #[command(flatten)]
@@ -56,6 +69,9 @@ pub enum ServiceCommand {
         services: Vec<String>,
         #[command(flatten)]
         list: ListArgs,
+        /// Show the IDs of services and nodes instead of their names
+        #[arg(long)]
+        no_resolve: bool,
     },
     /// Show details of services
     Inspect {
@@ -82,6 +98,8 @@ pub enum ServiceCommand {
         service: String,
         #[command(flatten)]
         flags: Box<UpdateFlags>,
+        #[command(flatten)]
+        request: ServiceRequestArgs,
         #[command(flatten)]
         wait: WaitArgs,
         #[command(flatten)]
@@ -206,6 +224,12 @@ pub struct LogDisplayArgs {
     /// Do not truncate the output
     #[arg(long)]
     pub no_trunc: bool,
+    /// Do not include task IDs in the prefix
+    #[arg(long)]
+    pub no_task_ids: bool,
+    /// Accepted for Docker compatibility; log lines have no extra attributes
+    #[arg(long, hide = true)]
+    pub details: bool,
     /// In exact mode, the prefix of each task's lines by its ID.
     #[arg(skip)]
     pub prefixes: std::collections::BTreeMap<String, String>,

@@ -26,7 +26,7 @@ const ROLLBACK_HELP: &str = "Example:
 #[derive(Debug, Subcommand)]
 pub enum StackCommand {
     /// Deploy Compose files as a stack
-    #[command(after_help = DEPLOY_HELP)]
+    #[command(after_help = DEPLOY_HELP, alias = "up")]
     Deploy {
         /// Stack name [default: the file's name key, or the directory name]
         name: Option<String>,
@@ -51,6 +51,9 @@ pub enum StackCommand {
         name: Option<String>,
         #[command(flatten)]
         list: ListArgs,
+        /// Show the IDs of services and nodes instead of their names
+        #[arg(long)]
+        no_resolve: bool,
     },
     /// List the services of a stack
     Services {
@@ -177,6 +180,9 @@ pub struct ImageArgs {
     /// When to look up image tags in the registry: on every deployment (always), only for new images (missing), or only when a node lacks the image (never)
     #[arg(long, visible_alias = "resolve-image", value_enum, default_value_t)]
     pub pull: Pull,
+    /// When deploying, store your docker logins for the images' registries as the cluster's logins, unless the cluster has another user's
+    #[arg(long, action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true", hide_default_value = true, value_name = "true|false")]
+    pub with_registry_auth: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]

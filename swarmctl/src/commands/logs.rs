@@ -285,7 +285,11 @@ impl Printer<'_> {
         }
         if !self.options.raw && prefix.is_none() {
             let task = short_id(&entry.task_id, self.options.no_trunc);
-            let source = if entry.access { "access".to_owned() } else { format!("{}.{task}", entry.slot) };
+            let source = match (entry.access, self.options.no_task_ids) {
+                (true, _) => "access".to_owned(),
+                (false, true) => entry.slot.to_string(),
+                (false, false) => format!("{}.{task}", entry.slot),
+            };
             let origin = format!("{}.{source}@{}", entry.service_name, entry.node_hostname);
             line.extend_from_slice(format!("{}    | ", escape_line(&origin)).as_bytes());
         }

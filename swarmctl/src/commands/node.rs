@@ -39,14 +39,14 @@ pub async fn run(client: &Client, command: NodeCommand) -> Result<()> {
             }
             print_objects(found.iter().map(to_json).collect(), format.as_ref())
         }
-        NodeCommand::Ps { nodes, list } => {
+        NodeCommand::Ps { nodes, list, no_resolve } => {
             let mut tasks = Vec::new();
             for name in &nodes {
                 let node_id = get(client, name).await?.id;
                 let request = v1::ListTasksRequest { node_id, ..Default::default() };
                 tasks.extend(client.tasks().list(request).await?.into_inner().tasks);
             }
-            task::print_tasks(client, tasks, &list).await
+            task::print_named_tasks(client, tasks, &list, task::Naming::new(no_resolve)).await
         }
         NodeCommand::Promote { nodes } => set_role(client, nodes, Role::Manager).await,
         NodeCommand::Demote { nodes } => set_role(client, nodes, Role::Worker).await,

@@ -8,7 +8,7 @@ use swarm_docker::inspect;
 use swarm_docker::to_docker::familiar_name;
 use swarm_proto::v1;
 
-use super::task::print_tasks;
+use super::task::{Naming, print_named_tasks};
 use super::{for_each_name, logs, print_list, print_objects, relocate};
 use crate::cli::{ListArgs, ServiceCommand, WaitArgs};
 use crate::client::Client;
@@ -20,21 +20,24 @@ use crate::services::{
     create, edit_spec, edit_spec_with_mode, follow_progress, follow_until, get, is_updating, wake,
 };
 use crate::wait_until::WaitUntil;
-use crate::{load_policy, older_managers, published_ports};
+use crate::{load_policy, older_managers, published_ports, registry_auth};
 
 pub async fn run(client: &Client, command: ServiceCommand) -> Result<()> {
     match command {
-        ServiceCommand::Create { flags, wait, until } => {
+        ServiceCommand::Create { flags, request, wait, until } => {
+            if request.with_registry_auth {
+                registry_auth::store_logins(client, [flags.image()]).await;
+            }
             create_and_wait(client, &flags, &wait, until.get()).await
         }
         ServiceCommand::Ls(args) => list(client, &args, |_| true).await,
-        ServiceCommand::Ps { services, list } => {
+        ServiceCommand::Ps { services, list, no_resolve } => {
             let mut tasks = Vec::new();
             for name in services {
                 let service_id = get(client, &name).await?.id;
                 tasks.extend(client.tasks_of(&service_id).await?);
             }
-            print_tasks(client, tasks, &list).await
+            print_named_tasks(client, tasks, &list, Naming::new(no_resolve)).await
         }
         ServiceCommand::Inspect { services, pretty, format } => {
             let mut found = Vec::new();
@@ -49,7 +52,12 @@ pub async fn run(client: &Client, command: ServiceCommand) -> Result<()> {
             print_objects(found.iter().map(|it| inspect::service(it, profile)).collect(), format.as_ref())
         }
         ServiceCommand::Scale { targets, wait, until } => scale(client, &targets, &wait, until.get()).await,
-        ServiceCommand::Update { service, flags, wait, until } => {
+        ServiceCommand::Update { service, flags, request, wait, until } => {
+            if request.with_registry_auth {
+                let mut spec = get(client, &service).await?.spec.unwrap_or_default();
+                flags.apply(&mut spec);
+                registry_auth::store_logins(client, spec.image().map(|image| &*image.name)).await;
+            }
             update(client, &service, &flags, &wait, until.get()).await
         }
         ServiceCommand::Rollback { service, to, wait, until } => {

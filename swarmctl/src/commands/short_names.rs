@@ -193,7 +193,7 @@ fn name_arguments(command: &mut Command) -> Vec<NameArgument<'_>> {
 fn service_arguments(command: &mut ServiceCommand) -> Vec<NameArgument<'_>> {
     match command {
         ServiceCommand::Create { flags, .. } => at_offsets(flags.options.service_references()).collect(),
-        ServiceCommand::Ps { services, list } => {
+        ServiceCommand::Ps { services, list, .. } => {
             whole(services).into_iter().chain(service_filters(&mut list.filter)).collect()
         }
         ServiceCommand::Inspect { services, .. } | ServiceCommand::Wake { services, .. } => whole(services),

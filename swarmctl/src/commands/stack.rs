@@ -32,9 +32,9 @@ pub async fn run(client: &Client, command: StackCommand) -> Result<ExitCode> {
             return plan::plan(client, &stack_args, &[], &format.format).await;
         }
         StackCommand::Ls(args) => list(client, &args).await?,
-        StackCommand::Ps { name, list } => {
+        StackCommand::Ps { name, list, no_resolve } => {
             let services = get(client, name).await?.services;
-            service::run(client, ServiceCommand::Ps { services, list }).await?;
+            service::run(client, ServiceCommand::Ps { services, list, no_resolve }).await?;
         }
         StackCommand::Services { name, list } => {
             let stack = get(client, name).await?;

@@ -69,8 +69,30 @@ async fn asleep_services(client: &Client, tasks: &[v1::Task]) -> Vec<String> {
     asleep.filter_map(|service| Some(service.spec?.name)).collect()
 }
 
+/// How the task table refers to services and nodes.
+#[derive(Clone, Copy)]
+pub enum Naming {
+    Names,
+    Ids,
+}
+
+impl Naming {
+    pub fn new(no_resolve: bool) -> Self {
+        if no_resolve { Self::Ids } else { Self::Names }
+    }
+}
+
+pub async fn print_tasks(client: &Client, tasks: Vec<v1::Task>, args: &ListArgs) -> Result<()> {
+    print_named_tasks(client, tasks, args, Naming::Names).await
+}
+
 /// Prints the tasks by slot: the current task first, then the others, which may be newer after a rollback.
-pub async fn print_tasks(client: &Client, mut tasks: Vec<v1::Task>, args: &ListArgs) -> Result<()> {
+pub async fn print_named_tasks(
+    client: &Client,
+    mut tasks: Vec<v1::Task>,
+    args: &ListArgs,
+    naming: Naming,
+) -> Result<()> {
     let rank = |task: &v1::Task| {
         (matches!(desired_state(task), "ready" | "running"), task.meta.map_or(0, |meta| meta.created_at))
     };
@@ -82,7 +104,7 @@ pub async fn print_tasks(client: &Client, mut tasks: Vec<v1::Task>, args: &ListA
         let slot = Some((task.service_id.clone(), task.slot));
         let is_history = previous == slot;
         previous = slot;
-        task_row(task, is_history, args.no_trunc)
+        task_row(task, is_history, args.no_trunc, naming)
     });
     let rows = rows.collect();
     let keys = [
@@ -106,9 +128,12 @@ pub async fn print_tasks(client: &Client, mut tasks: Vec<v1::Task>, args: &ListA
     )
 }
 
-fn task_row(task: &v1::Task, is_history: bool, no_trunc: bool) -> Row {
+fn task_row(task: &v1::Task, is_history: bool, no_trunc: bool, naming: Naming) -> Row {
     let status = task.status.clone().unwrap_or_default();
-    let name = task.name();
+    let (name, node) = match naming {
+        Naming::Names => (task.name(), &task.node_hostname),
+        Naming::Ids => (task.name().replacen(&task.service_name, &task.service_id, 1), &task.node_id),
+    };
     let state = if status.is_paused { "Paused".to_owned() } else { capitalize(&task_state(status.state())) };
     let shown = if status.restarts.is_some_and(|it| it.is_waiting) { "Restarting" } else { &state };
     let current = format!("{shown} {}", time_ago(status.at));
@@ -116,15 +141,15 @@ fn task_row(task: &v1::Task, is_history: bool, no_trunc: bool) -> Row {
     let reason = if status.error.is_empty() { status.message } else { status.error };
     Row::default()
         .column("ID", "ID", short_id(&task.id, no_trunc))
-        .column("NAME", "Name", if is_history { format!(" \\_ {name}") } else { name.clone() })
+        .column("NAME", "Name", if is_history { format!(" \\_ {name}") } else { name })
         .column("IMAGE", "Image", familiar_name(&task.image))
-        .column("NODE", "Node", task.node_hostname.clone())
+        .column("NODE", "Node", node.clone())
         .column("DESIRED STATE", "DesiredState", capitalize(desired_state(task)))
         .column("CURRENT STATE", "CurrentState", current.trim_end().to_owned())
         .column("ERROR", "Error", reason)
         .column("PORTS", "Ports", host_ports(task))
         .field("FullID", task.id.clone())
-        .field("FullName", name)
+        .field("FullName", task.name())
         .field("NodeID", task.node_id.clone())
         .field("Slot", task.slot)
         .field("Service", task.service_name.clone())

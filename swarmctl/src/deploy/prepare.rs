@@ -106,6 +106,11 @@ async fn build_and_plan(
             .hint("deploy the whole preview first"));
     }
     let is_deployment = matches!(purpose, BuildPurpose::Deployment);
+    if is_deployment && stack_args.images.with_registry_auth {
+        let pulled = stack.services.values().filter(|it| it.build.is_none() || stack_args.images.no_build);
+        crate::registry_auth::store_logins(client, pulled.map(|it| &*it.spec.task.container.image.name))
+            .await;
+    }
     images::keep_existing(client, &mut stack, stack_args, &project, quiet).await;
     if !stack_args.images.no_build {
         images::build(client, &mut stack, purpose, quiet).await?;

@@ -247,6 +247,8 @@ static DEFINITIONS: &[FlagDefinition] = &[
         |spec, text| { text.clone_into(&mut container(spec).cpuset_mems); Ok(()) }),
     value_flag("memory-swap", "BYTES", "Limit of memory plus swap; -1 for unlimited swap [default: equal to --limit-memory]",
         |spec, text| { container(spec).memory_swap_bytes = parse::bytes_or_unlimited(text)?; Ok(()) }),
+    value_flag("memory-swappiness", "N", "Tendency to swap, from 0 to 100; applies only on nodes with cgroup v1 (-1: the node's setting)",
+        |spec, text| { container(spec).memory_swappiness = (text != "-1").then(|| parse::number(text)).transpose()?; Ok(()) }),
     value_flag("blkio-weight", "N", "Relative block I/O weight under contention, from 10 to 1000",
         |spec, text| { container(spec).blkio_weight = parse::number(text)?; Ok(()) }),
 ];
@@ -490,6 +492,7 @@ mod tests {
             ("--privileged --pid host --network host", "--privileged=false --pid private --network-rm host"),
             ("--log-opt tag=a --log-driver syslog", "--log-driver="),
             ("--userns private", "--userns host"),
+            ("--memory-swappiness 0", "--memory-swappiness -1"),
             ("--security-opt seccomp=unconfined", "--security-opt seccomp=default"),
             (
                 "--shm-size 1g --oom-score-adj -5 --memory-swap -1",

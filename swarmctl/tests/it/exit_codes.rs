@@ -21,8 +21,11 @@ const COMMAND_LINES: &[&str] = &[
     "service inspect",
     "service ls --no-such-flag",
     "service ls --format no-such-format",
-    "service create --with-registry-auth image",
+    "service create --credential-spec file://a image",
 ];
+
+/// Releases rejected this flag as unknown. It is now supported, and the command needs a cluster.
+const NOW_SUPPORTED: &str = "swarmctl service create --with-registry-auth image: exit 64";
 
 #[test]
 fn exit_codes_are_compatible_with_releases() -> Result<(), Error> {
@@ -41,5 +44,9 @@ fn exit_codes_are_compatible_with_releases() -> Result<(), Error> {
     // The script is larger than a pipe's buffer, so the write fails even if another test's child inherits the reader.
     let (_, closed) = std::io::pipe().unwrap();
     facts.insert(format!("swarmctl completion bash | true: exit {}", code("completion bash", closed.into())));
-    swarm_interface::check("exit-codes-offline", &facts)
+    let verify = |fact: &str| match fact == NOW_SUPPORTED || facts.contains(fact) {
+        true => Ok(()),
+        false => Err("removed or changed".to_owned()),
+    };
+    swarm_interface::check_with("exit-codes-offline", || facts.clone(), verify)
 }

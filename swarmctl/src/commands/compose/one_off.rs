@@ -33,7 +33,7 @@ pub async fn run(client: &Client, project: ProjectArgs, args: &ComposeRunArgs) -
     let stack_args = StackSpecArgs {
         project: ProjectArgs { run_mounts, ..project },
         up: UpOptions { no_deps: args.no_deps && mode.is_exact(), ..UpOptions::default() },
-        images: ImageArgs { no_build: false, build: args.build, pull: args.pull },
+        images: ImageArgs { build: args.build, pull: args.pull, ..ImageArgs::default() },
         secrets: args.secrets.clone(),
         project_files,
         ..StackSpecArgs::default()
