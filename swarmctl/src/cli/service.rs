@@ -228,8 +228,8 @@ pub struct LogDisplayArgs {
     #[arg(long)]
     pub no_task_ids: bool,
     /// Accepted for Docker compatibility; log lines have no extra attributes
-    #[arg(long, hide = true)]
-    pub details: bool,
+    #[arg(long = "details", hide = true)]
+    pub _details: bool,
     /// In exact mode, the prefix of each task's lines by its ID.
     #[arg(skip)]
     pub prefixes: std::collections::BTreeMap<String, String>,

@@ -28,11 +28,11 @@ impl HelpPage {
             match line.len() - entry.len() {
                 0 => section = line,
                 2 if section.ends_with("Commands:") => {
-                    page.subcommands.extend(entry.split(' ').next().map(Into::into))
+                    page.subcommands.extend(entry.split(' ').next().map(str::to_owned))
                 }
                 2 if section == "Aliases:" => {
                     page.aliases
-                        .extend(entry.split(", ").filter_map(|it| it.rsplit(' ').next()).map(Into::into));
+                        .extend(entry.split(", ").filter_map(|it| it.rsplit(' ').next()).map(str::to_owned));
                 }
                 2 | 6 if section.ends_with("Options:") => {
                     let words =
