@@ -6,6 +6,7 @@ use std::time::Duration;
 use reqwest::redirect::Policy;
 use reqwest::{Client, Url};
 use serde::Deserialize;
+use swarm_compose::key_text;
 use swarm_errors::chain;
 use swarm_pki::RootDigest;
 use swarm_proto::v1;
@@ -51,7 +52,7 @@ impl OidcLogin {
     }
 
     fn from_variables(read: impl Fn(&str) -> Option<String>) -> Result<Option<Self>> {
-        let read = |name: &str| read(name).map(|value| value.trim().to_owned());
+        let read = |name: &str| read(name).map(|value| key_text::trim(&value).to_owned());
         let Some(login) = read(OIDC_ENV_VAR) else { return Ok(None) };
         let read = |name: &str| read(name).filter(|value| !value.is_empty());
         let parts =

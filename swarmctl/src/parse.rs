@@ -129,6 +129,11 @@ pub fn http_check(text: &str) -> Result<v1::health_check::Http, String> {
     Ok(v1::health_check::Http { port: port.into(), path: path.to_owned() })
 }
 
+/// Reads a token or key. It never fails, because clap's error would print the value.
+pub fn key(text: &str) -> Result<String, std::convert::Infallible> {
+    Ok(swarm_compose::key_text::clean(text))
+}
+
 pub fn key_value(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),

@@ -4,6 +4,7 @@
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
+use swarm_compose::key_text;
 use swarm_model::MANAGER_PORT;
 use swarm_pki::{
     AccessToken, JoinError, OperatorDialler, ParseAccessTokenError, RegisterError, Registration, RootDigest,
@@ -54,11 +55,11 @@ impl TokenSource {
         let invalid = |cause: String| {
             Failure::usage(format!("invalid {TOKEN_ENV_VAR}")).cause(cause).hint(NEW_TOKEN_HINT)
         };
-        let text = text.to_string_lossy();
-        if text.trim().is_empty() {
+        let text = key_text::clean(&text.to_string_lossy());
+        if text.is_empty() {
             return Ok(None);
         }
-        match text.trim().parse() {
+        match text.parse() {
             Ok(token) => Ok(Some(Self::Secret(token))),
             // `context create` reads the same variable, and scripts leave it set for the commands that follow.
             Err(ParseAccessTokenError::SingleUse) if has_context() => {
@@ -123,7 +124,7 @@ async fn retry_oidc_login<T, F: Future<Output = Result<T>>>(login: impl Fn() -> 
 
 /// Whether the token's variable is set but has no value, as in a CI job that may not read the secret.
 pub fn is_token_empty() -> bool {
-    std::env::var(TOKEN_ENV_VAR).is_ok_and(|text| text.trim().is_empty())
+    std::env::var(TOKEN_ENV_VAR).is_ok_and(|text| key_text::clean(&text).is_empty())
 }
 
 /// Whether a `--host` value lists manager addresses, and not a socket or an SSH host.

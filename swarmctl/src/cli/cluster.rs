@@ -53,7 +53,7 @@ pub enum ContextCommand {
         #[arg(long, conflicts_with = "manager", value_delimiter = ',', value_name = "[USER@]HOST[:PORT]")]
         ssh: Vec<Destination>,
         /// Token from swarmctl cluster operator-token
-        #[arg(long, required_unless_present = "ssh", env = "SWARMCTL_TOKEN", hide_env_values = true)]
+        #[arg(long, required_unless_present = "ssh", env = "SWARMCTL_TOKEN", hide_env_values = true, value_parser = parse::key)]
         token: Option<String>,
         /// When service create, update, scale and rollback return in this context
         #[arg(long, value_enum, value_name = "ready|monitored", hide_possible_values = true)]
@@ -294,7 +294,7 @@ pub enum ClusterCommand {
     /// Join this node to a cluster
     Join {
         /// Token from swarmctl cluster join-token
-        #[arg(long, env = "SWARM_JOIN_TOKEN", hide_env_values = true)]
+        #[arg(long, env = "SWARM_JOIN_TOKEN", hide_env_values = true, value_parser = parse::key)]
         token: String,
         /// Manager addresses, tried in order
         #[arg(required = true, value_name = "HOST[:PORT]")]

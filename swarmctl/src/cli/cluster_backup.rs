@@ -37,7 +37,7 @@ pub struct ClusterBackupArgs {
     #[command(flatten)]
     pub store: S3Args,
     /// Encrypt to this age public key; repeatable, and required unless the schedule has one
-    #[arg(long, value_name = "RECIPIENT")]
+    #[arg(long, value_parser = parse::key, value_name = "RECIPIENT")]
     pub encrypt_to: Vec<String>,
     /// Repeat the backup at this interval, e.g. 6h
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args};
-use swarm_compose::text_file;
+use swarm_compose::{key_text, text_file};
 use swarm_model::OidcRule;
 use swarm_proto::v1;
 use swarm_proto::v1::oidc_rule::{Claim, Provider};
@@ -45,7 +45,8 @@ impl OidcRuleArgs {
         };
         let read = |path: &PathBuf| {
             let text = std::fs::File::open(path).and_then(|it| text_file::read(it, OidcRule::MAX_CA_BYTES));
-            text.map_err(|error| Failure::unreadable(path.display(), error))
+            text.map(|text| key_text::trim_lines(&text))
+                .map_err(|error| Failure::unreadable(path.display(), error))
         };
         let claims = self.claim.iter().cloned().map(|(name, pattern)| Claim { name, pattern });
         Ok(Some(v1::OidcRule {

@@ -227,7 +227,7 @@ pub struct BackupArgs {
     #[arg(long, value_name = "WEEKS")]
     pub keep_weekly: Option<u32>,
     /// Encrypt to this age public key; repeat it for several keys [default: the schedule's keys]
-    #[arg(long, value_name = "RECIPIENT")]
+    #[arg(long, value_parser = parse::key, value_name = "RECIPIENT")]
     pub encrypt_to: Vec<String>,
     /// Do not encrypt, even if the schedule does
     #[arg(long, conflicts_with = "encrypt_to")]

@@ -1,5 +1,6 @@
 //! `cluster update --autolock`, `cluster unlock-key` and `cluster unlock`: the key that unlocks restarted managers.
 
+use swarm_compose::key_text;
 use swarm_proto::v1;
 
 use crate::client::Client;
@@ -77,7 +78,7 @@ pub async fn unlock(client: &Client) -> Result<()> {
 
 /// Prompts for the unlock key. Empty input is an error.
 pub async fn read_key() -> Result<String> {
-    match prompt::read_line("Unlock key: ", Echo::Off).await?.trim() {
+    match key_text::clean(&prompt::read_line("Unlock key: ", Echo::Off).await?).as_str() {
         "" => Err(Failure::usage("no unlock key was given").hint("swarmctl cluster unlock < FILE")),
         key => Ok(key.to_owned()),
     }

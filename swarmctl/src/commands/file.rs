@@ -3,6 +3,7 @@
 use std::io::IsTerminal;
 use std::path::Path;
 
+use swarm_compose::key_text;
 use swarm_compose::text_file::read_bytes;
 use swarm_docker::inspect;
 use swarm_proto::v1;
@@ -62,14 +63,18 @@ async fn get(client: &Client, kind: v1::FileKind, file: String) -> Result<v1::Fi
 
 fn read(path: &Path) -> Result<Vec<u8>> {
     let failed = |error: std::io::Error| Failure::unreadable(path.display(), error);
-    if path == Path::new("-") {
+    let content = if path == Path::new("-") {
         if std::io::stdin().is_terminal() {
             eprintln!("reading from stdin; press Ctrl-D to finish");
         }
         read_bytes(std::io::stdin(), MAX_CONTENT_BYTES).map_err(failed)
     } else {
         std::fs::File::open(path).and_then(|file| read_bytes(file, MAX_CONTENT_BYTES)).map_err(failed)
+    }?;
+    if let Some(stray) = key_text::describe_stray_in_htpasswd(&content) {
+        eprintln!("warning: the content is an htpasswd file, but {stray}, so that user cannot log in");
     }
+    Ok(content)
 }
 
 async fn update(client: &Client, kind: v1::FileKind, args: FileUpdateArgs, wait: &WaitArgs) -> Result<()> {

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD_NO_PAD;
-use swarm_compose::text_file;
+use swarm_compose::{key_text, text_file};
 use swarm_proto::backup::{BackupDecoder, BackupError};
 use swarm_proto::v1;
 use tokio_stream::StreamExt;
@@ -118,7 +118,7 @@ fn load_or_create_key(path: &Path) -> Result<String> {
             eprintln!("A new key was written to {}.", path.display());
             Ok(key)
         }
-        read => read.map(|key| key.trim().to_owned()).map_err(failed),
+        read => read.map(|key| key_text::clean(&key)).map_err(failed),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::io::IsTerminal;
 
-use swarm_compose::text_file;
+use swarm_compose::{key_text, text_file};
 use swarm_proto::v1;
 use swarm_proto::v1::update_registry_request::{Credentials, Mirrors};
 
@@ -73,6 +73,12 @@ async fn login(client: &Client, args: LoginArgs) -> Result<()> {
         }
         (None, username, _) => prompt_credentials(&registry, username).await?,
     };
+    let credentials =
+        Credentials { username: key_text::trim(&credentials.username).to_owned(), ..credentials };
+    // A password may contain any character, so none is removed.
+    if let Some(stray) = key_text::describe_stray(&credentials.password) {
+        eprintln!("warning: the password {stray}, which is sent as part of the password");
+    }
     let request =
         v1::UpdateRegistryRequest { credentials: Some(credentials), ..update_request(registry, args)? };
     let registry = client.registries().update(request).await?.into_inner();
@@ -155,7 +161,7 @@ fn update_request(
 
 /// Reads a PEM file. Text outside the `BEGIN` and `END` lines is a comment (RFC 7468) and may be invalid UTF-8.
 fn read_pem(path: &str) -> std::io::Result<String> {
-    let text = text_file::read(std::fs::File::open(path)?, MAX_CREDENTIAL_BYTES)?;
+    let text = key_text::trim_lines(&text_file::read(std::fs::File::open(path)?, MAX_CREDENTIAL_BYTES)?);
     let mut in_block = false;
     text_file::check_lines(&text, |line| {
         in_block = line.starts_with("-----BEGIN") || (in_block && !line.starts_with("-----END"));

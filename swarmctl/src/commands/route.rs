@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 
-use swarm_compose::text_file;
+use swarm_compose::{key_text, text_file};
 use swarm_model::{ProxyOptions, Route};
 use swarm_proto::v1;
 
@@ -65,7 +65,8 @@ fn read_credentials(flag: &str, path: &str) -> Result<String> {
         return Ok(String::new());
     }
     let text = File::open(path).and_then(|file| text_file::read(file, MAX_CREDENTIALS_BYTES));
-    text.map_err(|error| Failure::failed(format!("{flag}: cannot read the file")).cause(error.to_string()))
+    text.map(|text| key_text::trim_lines(&text))
+        .map_err(|error| Failure::failed(format!("{flag}: cannot read the file")).cause(error.to_string()))
 }
 
 /// Reads the PEM file of `--acme-ca`. An empty path returns an empty string, which resets the setting.
@@ -81,7 +82,7 @@ fn read_acme_roots(path: &str) -> Result<String> {
     if !roots.contains("-----BEGIN CERTIFICATE-----") {
         return Err(Failure::failed(format!("--acme-ca: {path} contains no PEM certificate")));
     }
-    Ok(roots)
+    Ok(key_text::trim_lines(&roots))
 }
 
 async fn fetch_routes(client: &Client) -> Result<v1::ListRoutesResponse> {

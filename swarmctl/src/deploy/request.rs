@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 
 use swarm_compose::cluster::{self, Content};
-use swarm_compose::text_file;
+use swarm_compose::{key_text, text_file};
 use swarm_model::{FileKind, NetworkSpec, ServiceMode};
 use swarm_proto::v1;
 
@@ -42,6 +42,7 @@ fn stack_spec(name: &str, stack: &cluster::Stack, pull: Pull) -> Result<v1::Stac
         })
     };
     let files: Vec<_> = stack.files.iter().map(file).collect::<Result<_>>()?;
+    check_password_files(stack, &files)?;
     let total: usize = files.iter().map(|file| file.content.len()).sum();
     if total > MAX_TOTAL_BYTES {
         let what = format!(
@@ -72,6 +73,20 @@ fn stack_spec(name: &str, stack: &cluster::Stack, pull: Pull) -> Result<v1::Stac
         backups: stack.backup_schedules().map(|(name, schedule)| (name.clone(), schedule.into())).collect(),
         preview: None,
     })
+}
+
+/// Rejects the password file of a route if a stray character would lock a user out.
+fn check_password_files(stack: &cluster::Stack, files: &[v1::CreateFileRequest]) -> Result<()> {
+    for name in stack.services.values().flat_map(|member| member.spec.password_secrets()) {
+        let file = files.iter().find(|file| file.kind() == v1::FileKind::Secret && file.name == *name);
+        if let Some(stray) = file.and_then(|file| key_text::describe_stray_in_htpasswd(&file.content)) {
+            return Err(Failure::failed(format!(
+                "a route cannot use secret {name} for basic authentication: {stray}"
+            ))
+            .hint("remove that character from the file"));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the volume's scope: per node if only global services mount the volume, otherwise single.

@@ -182,7 +182,7 @@ impl ScheduleReader<'_> {
         }
         BackupLocation::parse(&path, &text("endpoint")?, &text("region")?, &secret).map_err(|reason| {
             let advice = "use a directory on the node, or s3://BUCKET/PREFIX with `secret`";
-            invalid(Error::new(format!("is invalid: {reason}")).advice(advice))
+            invalid(Error::new(format!("is invalid: {}", super::flags_to_keys(&reason))).advice(advice))
         })
     }
 
@@ -242,9 +242,10 @@ fn parse_count(node: &Node, min: u32) -> Result<u32, Error> {
 
 /// An empty string is an error, because an unset variable must not turn encryption off.
 fn parse_recipients(node: &Node) -> Result<Vec<String>, Error> {
+    let parse_key = |node: &Node| parse_text(node).map(|text| crate::key_text::clean(&text));
     let recipients = match &node.value {
-        Value::List(list) => list.iter().map(parse_text).collect::<Result<_, _>>()?,
-        _ => vec![parse_text(node)?],
+        Value::List(list) => list.iter().map(parse_key).collect::<Result<_, _>>()?,
+        _ => vec![parse_key(node)?],
     };
     check_age_recipients(&recipients).map_err(|reason| {
         Error::new(format!("is invalid: {reason}"))

@@ -4,6 +4,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use swarm_backup::{Backup, CLUSTER_PREFIX, Catalog, Credentials, Destination};
+use swarm_compose::key_text;
 use swarm_model::BackupLocation;
 use swarm_proto::v1;
 
@@ -106,8 +107,12 @@ fn parse(root: &str, access: &BackupAccessArgs) -> Result<(v1::BackupPlace, Dest
 }
 
 fn read_keys(file: Option<&Path>) -> Result<Vec<u8>> {
-    let lines = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"]
-        .map(|name| Some(format!("{name}={}\n", std::env::var(name).ok().filter(|it| !it.is_empty())?)));
+    let lines = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"].map(|name| {
+        Some(format!(
+            "{name}={}\n",
+            Some(key_text::trim(&std::env::var(name).ok()?)).filter(|it| !it.is_empty())?
+        ))
+    });
     if file.is_none() && lines[0].is_some() {
         return Ok(lines.into_iter().flatten().collect::<String>().into_bytes());
     }

@@ -3,12 +3,12 @@
 
 pub mod instants;
 
-use std::io::Read;
 use std::path::Path;
 use std::time::Duration;
 
 use jiff::Timestamp;
 use serde_json::json;
+use swarm_compose::{key_text, text_file};
 use swarm_model::{BackupLocation, Command, Stack};
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
@@ -24,7 +24,7 @@ use crate::failure::{Failure, Result};
 use crate::output::{Format, Row, format_duration, format_size, print, rfc3339, time_ago};
 use crate::task_stream::{disconnected_error, new_request_stream, undo};
 
-const MAX_IDENTITY_BYTES: u64 = 64 << 10;
+const MAX_IDENTITY_BYTES: usize = 64 << 10;
 const NOTE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the given backup location, or else the schedule's, and whether the result equals the schedule's location.
@@ -58,15 +58,10 @@ pub fn parse_location(text: &str, store: &S3Args) -> Result<v1::BackupPlace> {
 /// Reads an age identity file. Without a file, the result is empty.
 pub fn read_identity(file: Option<&Path>) -> Result<String> {
     let Some(file) = file else { return Ok(String::new()) };
-    let mut text = String::new();
-    let read = std::fs::File::open(file).and_then(|it| it.take(MAX_IDENTITY_BYTES).read_to_string(&mut text));
-    read.map_err(|error| Failure::unreadable(file.display(), error))?;
-    let keys = text
-        .trim_start_matches('\u{feff}')
-        .lines()
-        .map(str::trim)
-        .filter(|it| it.starts_with("AGE-SECRET-KEY-1"));
-    let keys: Vec<&str> = keys.collect();
+    let text = std::fs::File::open(file).and_then(|it| text_file::read(it, MAX_IDENTITY_BYTES));
+    let text = text.map_err(|error| Failure::unreadable(file.display(), error))?;
+    let keys: Vec<String> =
+        text.lines().map(key_text::clean).filter(|it| it.starts_with("AGE-SECRET-KEY-1")).collect();
     if keys.is_empty() {
         return Err(Failure::usage(format!("{} contains no age private key", file.display())).hint(
             "use the file that age-keygen wrote; if it has a passphrase, pass --identity <(age -d FILE)",
