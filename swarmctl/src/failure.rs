@@ -83,6 +83,11 @@ impl Failure {
         self
     }
 
+    pub fn reworded(mut self, reword: impl FnOnce(&str) -> String) -> Self {
+        self.message = reword(&self.message);
+        self
+    }
+
     /// Returns the message and the cause on one line, without the hint.
     pub fn to_one_line(&self) -> String {
         let why = self.cause.as_ref().map_or_else(String::new, |why| format!(": {why}"));

@@ -8,6 +8,7 @@ mod backups;
 mod build;
 mod draft;
 mod exact_mode;
+mod flag_names;
 #[cfg(test)]
 mod interface_tests;
 mod key_support;
@@ -25,15 +26,18 @@ mod routes;
 mod service;
 mod shared_objects;
 mod single_container;
+mod size_limits;
 mod storage;
 mod volumes_from;
 mod x_swarm;
 
 pub use build::Build;
+pub use flag_names::flags_to_keys;
 pub use local_files::is_upload_name;
 pub use pre_start::owner as pre_start_owner;
 pub use preview::short_image_name;
 pub use reference_page::reference_page;
+pub use size_limits::check_size;
 pub use storage::stated_storage;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -240,6 +244,7 @@ impl Stack {
     ///
     /// Fails with a suggested alternative if the project uses a feature that the cluster does not support.
     pub fn new(project: &Project, context: &dyn TranslationContext) -> Result<Self, Error> {
+        check_size(project)?;
         let inactive_services =
             project.disabled_services.keys().map(|name| format!("{}_{name}", project.project_name)).collect();
         let mut stack =
@@ -308,7 +313,7 @@ impl Stack {
                 let source =
                     std::error::Error::source(&error).map(|source| format!(": {source}")).unwrap_or_default();
                 let error = node
-                    .error(format!("is invalid: {error}{source}"))
+                    .error(format!("is invalid: {}{source}", flag_names::describe(&error)))
                     .advice("fix that setting in the Compose file");
                 error.under_key(service).under_key("services")
             };

@@ -212,8 +212,8 @@ fn sharing_the_network_of_a_service_creates_a_sidecar() {
     );
     check_rejected(
         "network_mode: 'service:db', ports: ['80:80']",
-        "compose.yaml:2:3: services.web is invalid: publish: cannot be set on sidecar app_web, which shares the network and placement of service app_db; \
-         set it on that service instead: swarmctl service update --publish-add PORT app_db: fix that setting in the Compose file",
+        "compose.yaml:2:3: services.web is invalid: ports: cannot be set on sidecar app_web, which shares the network and placement of service app_db; \
+         set it on that service instead: fix that setting in the Compose file",
     );
 }
 
@@ -396,7 +396,7 @@ fn unsupported_keys_are_rejected_with_advice() {
     );
     check_rejected(
         "mem_limit: 1k",
-        "compose.yaml:2:3: services.web is invalid: limit-memory: must be at least 4 MiB: fix that setting in the Compose file",
+        "compose.yaml:2:3: services.web is invalid: deploy.resources.limits.memory (or mem_limit): must be at least 4 MiB: fix that setting in the Compose file",
     );
 }
 

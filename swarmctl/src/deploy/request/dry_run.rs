@@ -47,7 +47,7 @@ pub async fn dry_run(
     let spec = Some(complete(&paths).await?.1);
     let mut first =
         v1::DeployStackRequest { spec: spec.clone(), list_image_volumes: true, ..request.clone() };
-    let mut response = empty_volumes::send_dry_run(client, &mut first, volumes).await?;
+    let mut response = send(client, &mut first, volumes).await?;
     request.unmount_volumes = first.unmount_volumes;
     let mut warnings = Vec::new();
     let mut unread = BTreeMap::new();
@@ -75,7 +75,7 @@ pub async fn dry_run(
     }
     data_loss::check_task_volumes(client, stack, request, volumes).await?;
     if request.spec != spec {
-        response = empty_volumes::send_dry_run(client, request, volumes).await?;
+        response = send(client, request, volumes).await?;
     }
     response.warnings.extend(warnings);
     let unmounted = unmount_warnings(stack, &mounted);
@@ -83,6 +83,18 @@ pub async fn dry_run(
     if !unmounted.is_empty() && !has_format(client, swarm_model::Unmount::MIN_STATE_FORMAT).await? {
         response.warnings.extend(unmounted);
     }
+    Ok(response)
+}
+
+/// Sends a dry run. Its error and warnings name Compose keys instead of flags.
+async fn send(
+    client: &Client,
+    request: &mut v1::DeployStackRequest,
+    volumes: &Volumes,
+) -> Result<v1::DeployStackResponse> {
+    let response = empty_volumes::send_dry_run(client, request, volumes).await;
+    let mut response = response.map_err(|failure| failure.reworded(cluster::flags_to_keys))?;
+    response.warnings.iter_mut().for_each(|warning| *warning = cluster::flags_to_keys(warning));
     Ok(response)
 }
 
