@@ -1,6 +1,6 @@
 //! Sends the build context to a node and shows the build's progress. A manager stores the image.
 
-mod context;
+pub mod context;
 pub mod dry_run;
 pub mod file_watch;
 mod git;

@@ -140,6 +140,8 @@ pub enum ComposeCommand {
     Ls(ComposeLsArgs),
     /// Remove the project's stopped services; their volumes are kept
     Rm(ComposeRmArgs),
+    /// Deploy the project, then sync files, restart or rebuild as develop.watch specifies when files change
+    Watch(super::ComposeWatchArgs),
     /// Push the images that the project builds to their registries
     Push(ComposePushArgs),
     /// Follow the starts and exits of the project's containers

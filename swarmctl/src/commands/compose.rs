@@ -14,6 +14,7 @@ mod ps;
 mod pull;
 mod remove;
 pub mod up;
+pub mod watch;
 
 use std::process::ExitCode;
 
@@ -73,6 +74,7 @@ pub async fn run(client: &Client, ComposeArgs { project, global, command }: Comp
         ComposeCommand::Volumes(args) => list::list_volumes(client, &project, &args).await?,
         ComposeCommand::Ls(args) => list::list_projects(client, project.mode, &args).await?,
         ComposeCommand::Rm(args) => remove::run(client, &project, &args).await?,
+        ComposeCommand::Watch(args) => watch::run(client, &project, &args).await?,
         ComposeCommand::Up(_)
         | ComposeCommand::Create(_)
         | ComposeCommand::Scale(_)

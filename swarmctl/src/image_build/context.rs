@@ -129,7 +129,7 @@ fn apply_rules(rules: &Ignore, path: &Path) -> Inclusion {
     }
 }
 
-fn read_dockerignore(directory: &Path) -> Result<Ignore> {
+pub fn read_dockerignore(directory: &Path) -> Result<Ignore> {
     Ok(read_ignore_file(&directory.join(".dockerignore"))?.unwrap_or_default())
 }
 

@@ -61,7 +61,7 @@ pub static KEY_RULES: &[KeyRule<ServiceDraft>] = &[
     supported("stop_signal", |it, node| { it.container().stop_signal = Some(text(node)); Ok(()) }),
     supported("stop_grace_period", |it, node| { it.container().stop_grace_period = duration(node); Ok(()) }),
     approximated("attach", "ignored; view the output with `swarmctl service logs`", |_, _| Ok(true)),
-    approximated("develop", "ignored; to redeploy when files change, run `swarmctl image build --deploy SERVICE --watch`", |_, _| Ok(true)),
+    with_details("used by `swarmctl compose watch`", no_op("develop")),
     approximated("logging", "ignored unless the driver is syslog, journald or none (no log history); logs are stored on the task's node and shown by \
          `swarmctl service logs`", |it, node| {
         let mut options = node.get("options").map(read_pairs).unwrap_or_default();
