@@ -9,6 +9,7 @@ mod compose_reports;
 mod compose_run;
 mod compose_syntax;
 mod compose_timeouts;
+mod compose_watch;
 mod container;
 mod docker;
 mod events;
@@ -30,6 +31,7 @@ mod route_group;
 mod run;
 mod service;
 mod stack;
+mod stack_config;
 mod token;
 mod ui;
 mod up;
@@ -60,6 +62,7 @@ pub use compose_reports::{
     ComposeVersionArgs, ContainerStatus,
 };
 pub use compose_run::ComposeRunArgs;
+pub use compose_watch::ComposeWatchArgs;
 pub use container::{
     ContainerCommand, DfArgs, InspectArgs, KillArgs, ObjectKind, PsArgs, RestartArgs, ServicesArgs, StopArgs,
     StopTimeout, SystemCommand,
@@ -83,9 +86,10 @@ pub use route_group::RouteGroup;
 pub use run::RunArgs;
 pub use service::{LogDisplayArgs, LogSource, LogsArgs, RelocateArgs, ServiceCommand, TaskCommand, WaitArgs};
 pub use stack::{
-    ConfigArgs, ConfigSectionArgs, DeployArgs, ImageArgs, ModelFormat, ProjectArgs, Pull, SecretCommandArgs,
+    DeployArgs, ImageArgs, ProjectArgs, Pull, SecretCommandArgs,
     StackCommand, StackRestoreArgs, StackSpecArgs, StackVerifyArgs,
 };
+pub use stack_config::{ConfigArgs, ConfigSectionArgs, ModelFormat};
 pub use token::{CreateTokenArgs, OperatorTokenArgs, SetScopeArgs, TokenCommand};
 pub use ui::UiArgs;
 pub use up::{CreateArgs, DownArgs, ForegroundArgs, RemovedImages, ScaleArgs, UpArgs, UpOptions};

@@ -4,16 +4,21 @@ use crate::error::Error;
 use crate::interpolate::Variables;
 use crate::load::{Loader, SourceFile};
 use crate::project::Project;
+use crate::value_kind::SkippedSteps;
 use crate::yaml_node::{Map, Node, Value};
-use crate::{dotenv, raw_env_file};
+use crate::{dotenv, paths, raw_env_file};
 
 /// Replaces each service's `env_file` and `label_file` keys with the contents of the files.
-pub fn inline_files(project: &mut Project, loader: &Loader<'_>) -> Result<(), Error> {
-    let variables = std::mem::take(&mut project.variables);
+pub fn inline_files(project: &mut Project, loader: &Loader<'_>, skipped: SkippedSteps) -> Result<(), Error> {
+    let (variables, directory) = (std::mem::take(&mut project.variables), project.directory.clone());
+    // The paths are still relative if path resolution was skipped.
+    let resolve = |path: &str| paths::absolute(&directory, variables.get("HOME").map(String::as_str), path);
     let mut added = Ok(());
     for (name, service) in project.services_mut().into_iter().flatten() {
-        added =
-            inline_env_files(service, &variables, loader).and_then(|()| inline_label_files(service, loader));
+        if !skipped.env_files {
+            added = inline_env_files(service, &variables, loader, resolve);
+        }
+        added = added.and_then(|()| inline_label_files(service, loader, resolve));
         if let Err(error) = added {
             added = Err(error.under_key(name).under_key("services"));
             break;
@@ -23,11 +28,16 @@ pub fn inline_files(project: &mut Project, loader: &Loader<'_>) -> Result<(), Er
     added
 }
 
-fn inline_env_files(service: &mut Node, variables: &Variables, loader: &Loader<'_>) -> Result<(), Error> {
+fn inline_env_files(
+    service: &mut Node,
+    variables: &Variables,
+    loader: &Loader<'_>,
+    resolve: impl Fn(&str) -> String,
+) -> Result<(), Error> {
     let Some(files) = service.map_mut().and_then(|map| map.remove("env_file")) else { return Ok(()) };
     let mut read = Variables::new();
     for file in files.list() {
-        let path = file.text_of("path");
+        let path = &resolve(file.text_of("path"));
         let at = |error: Error| error.at(&file.position).under_key("env_file");
         let found =
             if file.is_true("required") { loader.read(path).map(Some) } else { loader.read_optional(path) };
@@ -50,11 +60,15 @@ fn inline_env_files(service: &mut Node, variables: &Variables, loader: &Loader<'
     Ok(())
 }
 
-fn inline_label_files(service: &mut Node, loader: &Loader<'_>) -> Result<(), Error> {
+fn inline_label_files(
+    service: &mut Node,
+    loader: &Loader<'_>,
+    resolve: impl Fn(&str) -> String,
+) -> Result<(), Error> {
     let Some(files) = service.map_mut().and_then(|map| map.remove("label_file")) else { return Ok(()) };
     let mut read = Variables::new();
     for file in files.list() {
-        let path = file.text().unwrap_or_default();
+        let path = &resolve(file.text().unwrap_or_default());
         let at = |error: Error| error.at(&file.position).under_key("label_file");
         let text = loader.read(path).map_err(at)?.text;
         dotenv::read(loader.display_path(path), &text, &|_| None, &loader.budget, &mut read).map_err(at)?;

@@ -3,12 +3,19 @@
 use crate::error::Error;
 use crate::yaml_node::{Map, Node, Value};
 
+/// Sets the project name, and removes the obsolete key `version`.
+pub fn set_name(application: &mut Node, name: &str) {
+    let name = Node::new(Value::text(name), &application.position);
+    if let Some(root) = application.map_mut() {
+        root.remove("version");
+        root.insert("name".to_owned(), name);
+    }
+}
+
 /// Adds the implied defaults to `application`. `name` is the project name.
 pub fn normalise(application: &mut Node, name: &str) -> Result<(), Error> {
     let place = application.position.clone();
     let Some(root) = application.map_mut() else { return Ok(()) };
-    root.remove("version");
-    root.insert("name".to_owned(), Node::new(Value::text(name), &place));
     let empty = || Node::new(Value::Map(Map::new()), &place);
     let mut uses_default = false;
     if let Some(services) = root.entry("services".to_owned()).or_insert_with(empty).map_mut() {

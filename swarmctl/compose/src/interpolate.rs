@@ -95,6 +95,39 @@ impl Interpolator<'_> {
     }
 }
 
+/// How the Compose files refer to a variable.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct VariableUse {
+    /// Whether a reference has the form `${NAME:?MESSAGE}`.
+    pub is_required: bool,
+    /// The operand of `${NAME:-DEFAULT}`.
+    pub default: String,
+    /// The operand of `${NAME:+ALTERNATE}`.
+    pub alternate: String,
+}
+
+/// Adds the references in `text` to `uses`, including those in operands. Invalid references are skipped.
+pub fn find_uses(text: &str, uses: &mut BTreeMap<String, VariableUse>) {
+    let mut rest = text;
+    while let Some((_, after)) = rest.split_once('$') {
+        rest = after.strip_prefix('$').unwrap_or(after);
+        let braced = after.strip_prefix('{');
+        let name = leading_name(braced.unwrap_or(after));
+        if name.is_empty() {
+            continue;
+        }
+        let usage = uses.entry(name.to_owned()).or_default();
+        let mut tail = braced.map_or("", |braced| braced[name.len()..].trim_start_matches(':')).chars();
+        let operator = tail.next().filter(|operator| "-+?".contains(*operator));
+        match operator.and_then(|operator| Some((operator, split_operand(tail.as_str())?.0))) {
+            Some(('-', word)) => word.clone_into(&mut usage.default),
+            Some(('+', word)) => word.clone_into(&mut usage.alternate),
+            Some(_) => usage.is_required = true,
+            None => {}
+        }
+    }
+}
+
 fn leading_name(text: &str) -> &str {
     let is_part = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_';
     let length = text.bytes().take_while(|byte| is_part(byte)).count();

@@ -12,6 +12,7 @@ mod yaml_node;
 // Reading and parsing files.
 mod dotenv;
 mod interpolate;
+pub mod key_text;
 mod load;
 pub mod raw_env_file;
 mod scalar;
@@ -47,11 +48,11 @@ use swarm_model::units;
 pub use budget::MAX_FILE_BYTES;
 pub use dotenv::parse as parse_env_file;
 pub use error::Error;
-pub use interpolate::Variables;
+pub use interpolate::{VariableUse, Variables};
 pub use preview::{Preview, PreviewOptions};
-pub use project::{LoadOptions, Project, open};
+pub use project::{LoadOptions, Project, hashed_settings, open};
 pub use run_mounts::{RunMount, RunMounts, RunSource};
-pub use value_kind::OutputFormat;
+pub use value_kind::{OutputFormat, SkippedSteps};
 pub use yaml_node::{Map, MergeMode, Node, SourcePosition, Value};
 
 /// File access for the loader. Paths are absolute, except for `-`, which means stdin.

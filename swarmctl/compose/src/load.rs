@@ -100,14 +100,16 @@ impl<'a> Loader<'a> {
                 .advice("define at least one service under `services:`")
         })?;
         apply_resets(&mut merged);
-        set_default_contexts(&mut merged, &scope.directory);
+        set_default_contexts(&mut merged, &scope.model_path("."));
         Ok(merged)
     }
 
     /// Parses the file's YAML documents and expands their variables.
     fn parse_documents(&self, file: &SourceFile, scope: &Scope<'_>) -> Result<Vec<Node>, Error> {
         let mut documents = self.raw_documents(file)?;
-        documents.iter_mut().try_for_each(|document| self.interpolate(document, scope))?;
+        if !scope.skipped.interpolation {
+            documents.iter_mut().try_for_each(|document| self.interpolate(document, scope))?;
+        }
         documents
             .iter()
             .for_each(|document| misplaced_options::find(document, &mut self.misplaced_options.borrow_mut()));
@@ -223,7 +225,7 @@ impl<'a> Loader<'a> {
             return self.read_service(source, name, chain);
         }
         let path = local_path(source.scope, extends.text_of("file"))?;
-        let scope = Scope { directory: paths::parent(&path).to_owned(), ..source.scope.clone() };
+        let scope = source.scope.in_directory(paths::parent(&path).to_owned());
         let documents = self.parse_documents(&self.read(&path)?, &scope)?;
         let services = documents.iter().find_map(|document| document.get("services")?.map());
         let services = services.ok_or_else(|| {
@@ -250,7 +252,7 @@ impl<'a> Loader<'a> {
         if env_files.is_empty() {
             env_files.extend(self.default_env_file(&directory));
         }
-        let mut scope = Scope { directory, ..scope.clone() };
+        let mut scope = scope.in_directory(directory);
         self.read_variables(&env_files, &mut scope.variables).map_err(at)?;
         self.load(&files, &scope, including)
     }

@@ -7,13 +7,13 @@ use swarm_model::Stack;
 
 use crate::budget::ParseBudget;
 use crate::error::Error;
-use crate::interpolate::Variables;
-use crate::keys::APPLICATION;
+use crate::interpolate::{VariableUse, Variables, find_uses};
+use crate::keys::{APPLICATION, SERVICE};
 use crate::load::{Loader, SourceFile};
 use crate::misplaced_options::MisplacedOption;
 use crate::preview::{Preview, PreviewOptions};
 use crate::run_mounts::{RunMount, RunMounts};
-use crate::value_kind::{OutputFormat, PrintableValue, Scope};
+use crate::value_kind::{OutputFormat, PrintableValue, Scope, SkippedSteps};
 use crate::yaml_node::{Map, Node, Value};
 use crate::{Files, contradictions, environment, implied_defaults, paths, references};
 
@@ -39,6 +39,7 @@ pub struct LoadOptions {
     pub run_mounts: RunMounts,
     /// Loads the project as this preview, which has its own project name.
     pub preview: Option<PreviewOptions>,
+    pub skipped: SkippedSteps,
 }
 
 #[derive(Debug, Clone)]
@@ -69,6 +70,7 @@ pub struct Project {
     pub secret_outputs: BTreeMap<String, Vec<u8>>,
     /// The `x-swarm` options that have no effect in their position in the file.
     pub(crate) misplaced_options: Vec<MisplacedOption>,
+    skipped: SkippedSteps,
 }
 
 /// Loads a project. Fails if the files cannot be read, or Compose would reject them.
@@ -81,15 +83,18 @@ pub fn open(request: &LoadOptions, files: &dyn Files) -> Result<Project, Error> 
         misplaced_options: RefCell::default(),
     };
     let found = ProjectInputs::new(request, &loader)?;
-    let budget = &loader.budget;
-    let mut scope = Scope { directory: found.directory, variables: found.variables, files, budget };
+    let (budget, skipped) = (&loader.budget, request.skipped);
+    let mut scope = Scope { directory: found.directory, variables: found.variables, files, budget, skipped };
     let (name, has_explicit_name) = project_name(request, &found.files, &loader, &scope)?;
     let load_preview = |options| Preview::load(options, &name, &found.files, &loader, &mut scope);
     let mut preview = request.preview.as_ref().map(load_preview).transpose()?;
     let name = preview.as_ref().map_or(name, Preview::stack);
     scope.variables.insert("COMPOSE_PROJECT_NAME".to_owned(), name.clone());
     let mut application = loader.load(&found.files, &scope, &[])?;
-    implied_defaults::normalise(&mut application, &name)?;
+    implied_defaults::set_name(&mut application, &name);
+    if !skipped.normalization {
+        implied_defaults::normalise(&mut application, &name)?;
+    }
     let run_mounts = request.run_mounts.apply(&mut application, &request.directory, &scope)?;
     if let Some(preview) = &mut preview {
         preview.detach_objects(&mut application);
@@ -111,11 +116,18 @@ pub fn open(request: &LoadOptions, files: &dyn Files) -> Result<Project, Error> 
         unset_variables: BTreeSet::new(),
         run_mounts,
         misplaced_options: loader.misplaced_options.take(),
+        skipped,
     };
+    // The remaining steps need the values of variables.
+    if skipped.interpolation {
+        return Ok(project);
+    }
     project.apply_profiles();
-    contradictions::check(&mut project)?;
-    references::check(&project)?;
-    environment::inline_files(&mut project, &loader)?;
+    if !skipped.consistency {
+        contradictions::check(&mut project)?;
+        references::check(&project)?;
+    }
+    environment::inline_files(&mut project, &loader, skipped)?;
     project.drop_unused();
     project.unset_variables = loader.unset_variables.into_inner();
     Ok(project)
@@ -126,7 +138,7 @@ impl Project {
     pub fn print(&self, format: OutputFormat) -> Result<String, Error> {
         let printed =
             PrintableValue { value: &self.application.value, kind: &APPLICATION, format, is_root: true };
-        match format {
+        let text = match format {
             OutputFormat::Json => {
                 serde_json::to_string_pretty(&printed).map_err(|error| Error::new(error.to_string()))
             }
@@ -136,13 +148,42 @@ impl Project {
                 serde_saphyr::to_string_with_options(&printed, options)
                     .map_err(|error| Error::new(error.to_string()))
             }
+        }?;
+        // The printer escapes every `$`, but unexpanded text is already in the syntax of a Compose file.
+        Ok(if self.skipped.interpolation { text.replace("$$", "$") } else { text })
+    }
+
+    /// Returns the variables that the files refer to. The project must have been loaded without interpolation.
+    pub fn variable_uses(&self) -> BTreeMap<String, VariableUse> {
+        let (mut uses, mut pending) = (BTreeMap::new(), vec![&self.application]);
+        while let Some(node) = pending.pop() {
+            let keys = node.map().into_iter().flat_map(Map::keys).map(String::as_str);
+            keys.chain(node.text()).for_each(|text| find_uses(text, &mut uses));
+            pending.extend(node.map().into_iter().flat_map(Map::values).chain(node.list()));
         }
+        uses
     }
 
     /// Returns the named entries of a top-level section, e.g. `services` or `volumes`.
     pub fn entries(&self, key: &str) -> impl Iterator<Item = (&String, &Node)> {
         self.application.entries_of(key)
     }
+}
+
+/// Returns the JSON that Compose hashes to detect a changed service. It omits the keys that recreate no container.
+pub fn hashed_settings(service: &Node) -> Result<String, Error> {
+    let mut settings = service.map().cloned().unwrap_or_default();
+    settings.retain(|key, _| {
+        !["build", "pull_policy", "scale", "depends_on", "profiles"].contains(&key.as_str())
+    });
+    if let Some(deploy) = settings.get_mut("deploy").and_then(Node::map_mut) {
+        deploy.remove("replicas");
+    }
+    let value = &Value::Map(settings);
+    let printed = PrintableValue { value, kind: &SERVICE, format: OutputFormat::Json, is_root: false };
+    let json = serde_json::to_string(&printed).map_err(|error| Error::new(error.to_string()))?;
+    // Go's encoder escapes the characters of HTML.
+    Ok(json.replace("$$", "$").replace('<', "\\u003c").replace('>', "\\u003e").replace('&', "\\u0026"))
 }
 
 /// The project's directory, its Compose files, and the variables for interpolating them.

@@ -6,7 +6,7 @@ mod read;
 mod short_syntax;
 
 pub use print::{OutputFormat, PrintableValue};
-pub use read::Scope;
+pub use read::{Scope, SkippedSteps};
 pub use short_syntax::*;
 
 use crate::error::Error;

@@ -4,6 +4,7 @@ use clap::{Args, Subcommand, ValueEnum};
 
 use super::preview::parse_preview_name;
 use super::project_files::{ModeParser, ProjectFiles, StatedMode};
+use super::stack_config::{ConfigArgs, EXAMPLE};
 use super::{FormatArgs, ListArgs, LogDisplayArgs, PreviewArgs, S3Args, UpOptions, WaitArgs};
 use crate::compose_mode::ComposeMode;
 use crate::parse;
@@ -194,11 +195,6 @@ pub enum Pull {
     Never,
 }
 
-const EXAMPLE: &str = "Example:
-  swarmctl stack config                                    # compose.yaml in this or a parent directory
-  swarmctl stack config -f compose.yaml -f production.yaml --format json
-  swarmctl stack config --quiet && echo fine";
-
 /// Which application is meant: Docker Compose's options, with the same defaults.
 #[derive(Debug, Clone, Default, Args)]
 pub struct ProjectArgs {
@@ -230,53 +226,6 @@ pub struct ProjectArgs {
     pub run_mounts: swarm_compose::RunMounts,
     #[arg(skip)]
     pub mode: ComposeMode,
-}
-
-#[derive(Debug, Args)]
-pub struct ConfigArgs {
-    #[command(flatten)]
-    pub project: ProjectArgs,
-    /// Output format
-    #[arg(long, value_enum, default_value_t)]
-    pub format: ModelFormat,
-    #[command(flatten)]
-    pub part: ConfigSectionArgs,
-    /// Only these services and their dependencies
-    pub services: Vec<String>,
-}
-
-#[derive(Debug, Clone, Copy, Default, ValueEnum)]
-pub enum ModelFormat {
-    #[default]
-    Yaml,
-    Json,
-}
-
-/// Names instead of everything.
-#[derive(Debug, Args)]
-#[group(multiple = false)]
-pub struct ConfigSectionArgs {
-    /// Print only the service names
-    #[arg(id = "service-names", long = "services")]
-    pub services: bool,
-    /// Print only the volume names
-    #[arg(long)]
-    pub volumes: bool,
-    /// Print only the network names
-    #[arg(long)]
-    pub networks: bool,
-    /// Print only the image names
-    #[arg(long)]
-    pub images: bool,
-    /// Print only the profile names
-    #[arg(long)]
-    pub profiles: bool,
-    /// Print only the variables available for interpolation
-    #[arg(long)]
-    pub environment: bool,
-    /// Only check the Compose syntax and print errors; `up --dry-run` also checks that the cluster supports the values
-    #[arg(short, long)]
-    pub quiet: bool,
 }
 
 #[derive(Debug, Args)]

@@ -6,7 +6,7 @@ use std::io;
 use std::path::Path;
 use std::sync::{Mutex, OnceLock};
 
-use swarm_compose::{LoadOptions, MAX_FILE_BYTES, PreviewOptions, Project, text_file};
+use swarm_compose::{LoadOptions, MAX_FILE_BYTES, PreviewOptions, Project, SkippedSteps, text_file};
 
 use crate::cli::ProjectArgs;
 use crate::failure::{Failure, Result};
@@ -17,6 +17,10 @@ static REPORTED_VARIABLES: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new())
 
 /// Loads the Compose project that `args` selects, and warns about unset variables.
 pub fn open(args: &ProjectArgs) -> Result<Project> {
+    open_partly(args, SkippedSteps::default())
+}
+
+fn open_partly(args: &ProjectArgs, skipped: SkippedSteps) -> Result<Project> {
     let directory = std::env::current_dir()?;
     let directory = directory
         .to_str()
@@ -36,6 +40,7 @@ pub fn open(args: &ProjectArgs) -> Result<Project> {
         active_profiles: args.profile.clone(),
         run_mounts: args.run_mounts.clone(),
         preview: preview_options(args)?,
+        skipped,
     };
     let project = swarm_compose::open(&request, &LocalDisk).map_err(to_failure)?;
     let is_new = |name: &&String| REPORTED_VARIABLES.lock().is_ok_and(|mut all| all.insert((*name).clone()));
@@ -82,13 +87,22 @@ impl swarm_compose::Files for LocalDisk {
 }
 
 /// Reads the project, reduced to `services` and their dependencies. Naming a service activates its profiles.
-pub fn open_selected(args: &ProjectArgs, services: &[String]) -> Result<swarm_compose::Project> {
-    let mut project = open(args)?;
+pub fn open_selected(args: &ProjectArgs, services: &[String]) -> Result<Project> {
+    open_selected_partly(args, services, SkippedSteps::default())
+}
+
+/// Like [`open_selected`], for a project that is only printed.
+pub fn open_selected_partly(
+    args: &ProjectArgs,
+    services: &[String],
+    skipped: SkippedSteps,
+) -> Result<Project> {
+    let mut project = open_partly(args, skipped)?;
     let activates_profile = services.iter().any(|name| project.disabled_services.contains_key(name));
     project.select(services).map_err(to_failure)?;
     // Reload with the new profiles, as the first load skipped inactive services' files.
     if activates_profile {
-        project = open(&ProjectArgs { profile: project.active_profiles, ..args.clone() })?;
+        project = open_partly(&ProjectArgs { profile: project.active_profiles, ..args.clone() }, skipped)?;
         project.select(services).map_err(to_failure)?;
     }
     Ok(project)

@@ -1,6 +1,7 @@
 //! Integration tests of `swarmctl` that need no cluster.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
+mod config_flags;
 mod exit_codes;
 #[cfg(target_os = "linux")]
 mod ssh_servers;

@@ -48,8 +48,7 @@ pub const SERVICE: Kind = Kind::Object(&[
             scalar_to_list,
             &Kind::List(&Kind::ShortSyntax(env_file, &ENV_FILE), DuplicatePolicy::Replaced(path_key)),
         ),
-    )
-    .print_rule(PrintRule::Never),
+    ),
     key("expose", Kind::List(&Kind::TextOrInt, DuplicatePolicy::Replaced(entry_name))),
     key("extends", Kind::ShortSyntax(expand_extends, &EXTENDS)).print_rule(PrintRule::Never),
     key("external_links", STRING_LIST),
@@ -72,7 +71,7 @@ pub const SERVICE: Kind = Kind::Object(&[
     key("ipc", Kind::Text),
     key("isolation", Kind::Text),
     key("labels", LABELS),
-    key("label_file", PATHS).print_rule(PrintRule::Never),
+    key("label_file", PATHS),
     key("links", KEYED_STRINGS),
     key("logging", Kind::DriverConfig(&[key("driver", Kind::Text), key("options", OPTIONS)])).print_if_set(),
     key("mem_limit", Kind::Size),

@@ -27,8 +27,8 @@ impl Kind {
             return Ok(overlay);
         }
         let value = match (self, base.value, overlay.value) {
-            (Self::List(_, duplicates), Value::List(base), Value::List(overlay)) => {
-                Value::List(duplicates.merge(base, overlay)?)
+            (Self::List(kind, duplicates), Value::List(base), Value::List(overlay)) => {
+                Value::List(duplicates.merge(kind, base, overlay)?)
             }
             (Self::Any, Value::List(base), Value::List(overlay)) => Value::List([base, overlay].concat()),
             (Self::PairsKind(_), Value::Map(mut base), Value::Map(overlay)) => {
@@ -74,8 +74,8 @@ impl Kind {
 }
 
 impl DuplicatePolicy {
-    fn merge(self, base: Vec<Node>, overlay: Vec<Node>) -> Result<Vec<Node>, Error> {
-        let Self::Merged(name) = self else { return self.deduplicate([base, overlay].concat()) };
+    fn merge(self, kind: &Kind, base: Vec<Node>, overlay: Vec<Node>) -> Result<Vec<Node>, Error> {
+        let Self::Merged(name) = self else { return self.deduplicate(kind, [base, overlay].concat()) };
         let mut base: BTreeMap<String, Node> = base.into_iter().map(|node| (name(&node), node)).collect();
         let merged = overlay.into_iter().map(|overlay| match base.remove(&name(&overlay)) {
             Some(base) => Kind::Any.merge(base, overlay),
@@ -84,7 +84,8 @@ impl DuplicatePolicy {
         merged.collect()
     }
 
-    pub fn deduplicate(self, list: Vec<Node>) -> Result<Vec<Node>, Error> {
+    /// `kind` is the type of the entries.
+    pub fn deduplicate(self, kind: &Kind, list: Vec<Node>) -> Result<Vec<Node>, Error> {
         let name: fn(&Node) -> String = match self {
             Self::Allowed => return Ok(list),
             Self::Rejected | Self::Sorted => |node: &Node| node.scalar_text().unwrap_or_default(),
@@ -93,7 +94,10 @@ impl DuplicatePolicy {
         let mut indices = BTreeMap::new();
         let mut unique: Vec<Node> = Vec::new();
         for node in list {
-            match indices.entry(name(&node)) {
+            // Where a mapping is expected, a string is a short syntax whose variables were not expanded.
+            let expects_mapping = matches!(kind, Kind::ShortSyntax(..) | Kind::Object(_));
+            let key = node.text().filter(|_| expects_mapping).map_or_else(|| name(&node), str::to_owned);
+            match indices.entry(key) {
                 Entry::Vacant(entry) => {
                     entry.insert(unique.len());
                     unique.push(node);

@@ -16,9 +16,36 @@ pub struct Scope<'a> {
     pub variables: Variables,
     pub files: &'a dyn Files,
     pub budget: &'a ParseBudget,
+    pub skipped: SkippedSteps,
+}
+
+/// The steps of loading that `config` can leave out. A project that was loaded without them must only be printed.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct SkippedSteps {
+    /// A value with a variable keeps its text, whatever type its key has.
+    pub interpolation: bool,
+    pub normalization: bool,
+    pub consistency: bool,
+    pub path_resolution: bool,
+    pub env_files: bool,
 }
 
 impl Scope<'_> {
+    /// Returns the scope of a file in `directory`. Its paths stay relative only if their base is the same.
+    pub fn in_directory(&self, directory: String) -> Self {
+        let path_resolution = self.skipped.path_resolution && directory == self.directory;
+        Self { directory, skipped: SkippedSteps { path_resolution, ..self.skipped }, ..self.clone() }
+    }
+
+    /// Returns the form that `path` has in the Compose model.
+    pub fn model_path(&self, path: &str) -> String {
+        if self.skipped.path_resolution { path.to_owned() } else { self.resolve_path(path) }
+    }
+
+    pub fn is_unexpanded(&self, text: &str) -> bool {
+        self.skipped.interpolation && text.contains('$')
+    }
+
     pub fn resolve_path(&self, path: &str) -> String {
         paths::absolute(&self.directory, self.variables.get("HOME").map(String::as_str), path)
     }
@@ -32,13 +59,14 @@ impl Kind {
         }
         let value = match self {
             Self::Any => return Ok(node),
+            _ if node.text().is_some_and(|text| scope.is_unexpanded(text)) => return Ok(node),
             Self::Optional(_) if node.value == Value::Null => return Ok(node),
             Self::Optional(kind) | Self::Unmerged(kind) => return kind.read(node, scope),
             Self::ShortSyntax(expand, kind) => return kind.read(expand(node, scope)?, scope),
             Self::List(kind, duplicates) => {
                 let Value::List(list) = node.value else { return Err(self.type_error(&node)) };
                 let list: Result<Vec<_>, _> = list.into_iter().map(|node| kind.read(node, scope)).collect();
-                Value::List(duplicates.deduplicate(list?)?)
+                Value::List(duplicates.deduplicate(kind, list?)?)
             }
             Self::Table(kind) => {
                 let Value::Map(map) = node.value else { return Err(self.type_error(&node)) };
@@ -188,7 +216,7 @@ fn read_table(kind: &Kind, map: Map, scope: &Scope<'_>) -> Result<Map, Error> {
     let mut read = Map::new();
     for (name, node) in map {
         let is_part = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-        if name.is_empty() || !name.bytes().all(is_part) {
+        if name.is_empty() || !(name.bytes().all(is_part) || scope.is_unexpanded(&name)) {
             let error = node.error(format!("has the invalid name {name:?}"));
             return Err(error.advice("use only letters, digits, dots, dashes and underscores"));
         }
@@ -237,7 +265,8 @@ impl PathKind {
                 path.to_owned()
             }
             Self::Context if path.is_empty() => String::new(),
-            Self::Any | Self::Context => scope.resolve_path(path),
+            Self::Any | Self::Context => scope.model_path(path),
+            Self::Watched if scope.skipped.path_resolution => path.to_owned(),
             Self::Watched => scope.files.resolve_symlinks(&scope.resolve_path(path)),
         }
     }
@@ -259,6 +288,7 @@ impl PairsKind {
 
     fn read_value(self, key: &str, node: &Node, scope: &Scope<'_>) -> Result<Node, Error> {
         let value = match (self, &node.value) {
+            (Self::Environment, Value::Null) if scope.skipped.interpolation => Value::Null,
             (Self::Environment, Value::Null) => match scope.variables.get(key) {
                 Some(value) => Value::Text(value.clone()),
                 None => Value::Null,

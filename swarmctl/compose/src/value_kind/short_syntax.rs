@@ -176,7 +176,10 @@ pub fn ulimit(node: Node, scope: &Scope<'_>) -> ExpandResult {
 }
 
 /// Converts a mapping, or a list of `NAME=ADDRESS` or `NAME:ADDRESS`, to a list of `NAME=ADDRESS`.
-pub fn expand_hosts(node: Node, _: &Scope<'_>) -> ExpandResult {
+pub fn expand_hosts(node: Node, scope: &Scope<'_>) -> ExpandResult {
+    if node.list().iter().filter_map(Node::text).any(|line| scope.is_unexpanded(line)) {
+        return Ok(node);
+    }
     let mut hosts = Vec::new();
     match &node.value {
         Value::Map(map) => {
@@ -214,7 +217,7 @@ pub fn expand_hosts(node: Node, _: &Scope<'_>) -> ExpandResult {
 pub fn expand_ssh(node: Node, scope: &Scope<'_>) -> ExpandResult {
     let Some(keys) = PairsKind::Variables.read(&node, scope) else { return Ok(node) };
     let keys = keys?.into_iter().map(|(id, path)| match path.text() {
-        Some(file) => Ok(path.with_value(text(format!("{id}: {}", scope.resolve_path(file))))),
+        Some(file) => Ok(path.with_value(text(format!("{id}: {}", scope.model_path(file))))),
         None if id == "default" || node.map().is_some() => Ok(path.with_value(text(id))),
         None => Err(path
             .error(format!("has no path for the SSH key {id:?}"))
@@ -275,7 +278,7 @@ pub fn volume_resource(node: Node, scope: &Scope<'_>) -> ExpandResult {
     if let Some(device) = options.filter(|_| is_bind).and_then(|options| options.get_mut("device"))
         && let Some(path) = device.text()
     {
-        device.value = text(scope.resolve_path(path));
+        device.value = text(scope.model_path(path));
     }
     Ok(node)
 }

@@ -42,7 +42,7 @@ pub fn volume(node: Node, scope: &Scope<'_>) -> ExpandResult {
     };
     change("target", &paths::clean);
     if is_bind {
-        change("source", &|path| scope.resolve_path(path));
+        change("source", &|path| scope.model_path(path));
     }
     Ok(node)
 }

@@ -16,6 +16,7 @@ pub fn ports(node: Node, scope: &Scope<'_>) -> ExpandResult {
     for entry in list {
         match &entry.value {
             Value::Map(_) => ports.push(read_long_syntax(entry.clone())?),
+            Value::Text(line) if scope.is_unexpanded(line) => ports.push(entry.clone()),
             Value::Int(_) | Value::Text(_) => {
                 let line = entry.scalar_text().unwrap_or_default();
                 let invalid = |reason: String| {
