@@ -86,8 +86,8 @@ pub use route_group::RouteGroup;
 pub use run::RunArgs;
 pub use service::{LogDisplayArgs, LogSource, LogsArgs, RelocateArgs, ServiceCommand, TaskCommand, WaitArgs};
 pub use stack::{
-    DeployArgs, ImageArgs, ProjectArgs, Pull, SecretCommandArgs,
-    StackCommand, StackRestoreArgs, StackSpecArgs, StackVerifyArgs,
+    DeployArgs, ImageArgs, ProjectArgs, Pull, SecretCommandArgs, StackCommand, StackRestoreArgs,
+    StackSpecArgs, StackVerifyArgs,
 };
 pub use stack_config::{ConfigArgs, ConfigSectionArgs, ModelFormat};
 pub use token::{CreateTokenArgs, OperatorTokenArgs, SetScopeArgs, TokenCommand};

@@ -31,7 +31,14 @@ const UNSUPPORTED: &[Unsupported] = &[
     ("image build", "--push", NO_REGISTRY, PUSH_LATER),
     ("image build", "--cache-from --cache-to", "the build cache is kept on the build node", OMIT),
     ("image build", "--iidfile", "the image's digest is printed instead", "swarmctl image build -q … > FILE"),
-    ("compose build", "--push", NO_REGISTRY, PUSH_LATER),
+    ("compose", "bridge", "the cluster runs Compose files without converting them", "swarmctl compose up"),
+    ("compose", "publish", "Compose files are not stored in registries", "to push the images: swarmctl compose push"),
+    ("compose", "commit", "images are built from Dockerfiles, so that any node can reproduce them", "swarmctl docker commit CONTAINER_ID NAME"),
+    ("compose", "--all-resources", "a stack has only the networks, volumes and files that its services use", OMIT),
+    ("compose build", "--builder", "the cluster chooses the build node", OMIT),
+    ("compose build", "--check --print", "the builder has no linter and does not use Bake", "to check a Dockerfile: swarmctl image build --dry-run DIRECTORY"),
+    ("compose build", "--provenance --sbom", "the builder creates no attestations", OMIT),
+    ("compose exec", "--privileged", "a command has the privileges of its container", "set privileged: true on the service, and retry without this flag"),
     ("compose config", "--resolve-image-digests --lock-image-digests", OFFLINE, SHOW_DIGEST),
 ];
 

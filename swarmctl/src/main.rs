@@ -70,10 +70,10 @@ fn main() -> ExitCode {
         Err(failure) => return report_failure(&failure),
     };
     let is_compose = arguments.iter().take(4).any(|word| word == "compose");
-    let mut cli = match cli::Cli::read_in_mode(arguments, mode) {
+    let mut cli = match cli::Cli::read_in_mode(arguments.clone(), mode) {
         Ok(cli) => cli::Cli { command: cli.command.canonical(), ..cli },
         Err(error) => {
-            let code = report_usage_error(&error);
+            let code = report_usage_error(&error, arguments);
             return if mode.is_exact() && is_compose && error.use_stderr() {
                 ExitCode::FAILURE
             } else {
@@ -112,9 +112,9 @@ fn report_failure(failure: &failure::Failure) -> ExitCode {
     failure.code.into()
 }
 
-fn report_usage_error(error: &clap::Error) -> ExitCode {
+fn report_usage_error(error: &clap::Error, arguments: Vec<std::ffi::OsString>) -> ExitCode {
     // Skip clap's suggestion, which would turn the Docker flag into an image or service name.
-    if let Some(failure) = docker_hints::explain(error, std::env::args_os()) {
+    if let Some(failure) = docker_hints::explain(error, arguments) {
         return report_failure(&failure);
     }
     // clap quotes arguments between its own colour codes, so only its plain text can be escaped.

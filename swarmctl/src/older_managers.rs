@@ -1,7 +1,7 @@
 //! Rejects options that older managers would silently ignore, e.g. the host address of a published port.
 
 use swarm_compose::cluster::Stack;
-use swarm_model::{BindFlags, Ejection, Mount, MountKind, ServiceSpec};
+use swarm_model::{BindFlags, Ejection, Mount, MountKind, ServiceSpec, empty_values};
 use swarm_proto::v1;
 
 use crate::client::Client;
@@ -34,6 +34,18 @@ pub async fn check_service(client: &Client, spec: &v1::ServiceSpec) -> Result<()
         || spec.canary.is_some()
         || ServiceSpec::try_from(spec.clone()).is_ok_and(|spec| spec.needs_format_13());
     if is_new && predate_format_13(client).await? { Err(unsupported_failure(&spec.name)) } else { Ok(()) }
+}
+
+/// Removes an empty entrypoint and unset variables, with a warning, if a node would reject them.
+pub async fn adapt_service(client: &Client, spec: &mut v1::ServiceSpec) -> Result<()> {
+    let Some(container) = spec.task.as_mut().and_then(|task| task.container.as_mut()) else { return Ok(()) };
+    let (mut entrypoint, mut env) = (container.entrypoint.clone(), container.env.clone());
+    let removed = empty_values::remove(&mut entrypoint, &mut env);
+    if !removed.is_empty() && !has_format(client, empty_values::FORMAT).await? {
+        (container.entrypoint, container.env) = (entrypoint, env);
+        removed.iter().for_each(|it| eprintln!("warning: {it} has no effect until all nodes are upgraded"));
+    }
+    Ok(())
 }
 
 /// Removes defaults that older managers do not support. Fails if such managers would ignore another option.

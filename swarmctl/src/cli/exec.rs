@@ -24,7 +24,7 @@ pub struct ExecArgs {
     #[arg(short, long, value_name = "DIR", default_value = "", hide_default_value = true)]
     pub workdir: String,
     /// Set an additional environment variable
-    #[arg(short, long, value_parser = parse::env, value_name = "KEY=VALUE")]
+    #[arg(short, long, value_parser = parse::container_env, value_name = "KEY=VALUE")]
     pub env: Vec<Option<String>>,
     /// Keys that detach from the command and leave it running
     #[arg(long, value_name = "KEYS", default_value = "ctrl-p,ctrl-q")]

@@ -14,7 +14,7 @@ mod ps;
 mod pull;
 mod remove;
 pub mod up;
-pub mod watch;
+mod watch;
 
 use std::process::ExitCode;
 

@@ -9,6 +9,7 @@ mod terminal;
 use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
 
+use swarm_model::empty_values::{self, unsets_variable};
 use swarm_proto::task_stream::Window;
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
@@ -22,6 +23,7 @@ use crate::cli::{AttachArgs, ExecArgs};
 use crate::client::Client;
 use crate::detach_keys::DetachKeys;
 use crate::failure::{Failure, Result};
+use crate::older_managers::has_format;
 use crate::task_stream::{TaskSender, disconnected_error, new_request_stream, send_to_task};
 pub use await_task::{await_replica, await_task};
 use terminal::{RawModeGuard, read_stdin, window_size};
@@ -92,15 +94,12 @@ async fn start_command(
         return Err(Failure::usage("cannot use -t: stdin is not a terminal").hint("retry without -t"));
     }
     await_task(client, &task).await;
+    let mut env: Vec<String> = env.into_iter().flatten().collect();
+    if env.iter().any(|it| unsets_variable(it)) && !has_format(client, empty_values::FORMAT).await? {
+        env.retain(|entry| !unsets_variable(entry));
+    }
     let terminal = tty.then(|| window_size().unwrap_or(v1::WindowSize { columns: 80, rows: 24 }));
-    let command = v1::ExecCommand {
-        args: command,
-        env: env.into_iter().flatten().collect(),
-        user,
-        workdir,
-        stdin: interactive,
-        terminal,
-    };
+    let command = v1::ExecCommand { args: command, env, user, workdir, stdin: interactive, terminal };
     let begin = v1::BeginTaskStream { task, what: Some(What::Exec(command)) };
     let (outbound, queue) = new_request_stream(begin).await;
     let inbound = client.task_streams().exec(queue).await?.into_inner();

@@ -86,7 +86,10 @@ fn needs_terminal(command: &Command) -> bool {
             ComposeCommand::Events(args) => args.until.is_none(),
             command => matches!(
                 command,
-                ComposeCommand::Exec { .. } | ComposeCommand::Attach { .. } | ComposeCommand::Run(_)
+                ComposeCommand::Exec { .. }
+                    | ComposeCommand::Attach { .. }
+                    | ComposeCommand::Run(_)
+                    | ComposeCommand::Watch(_)
             ),
         },
         Command::Up(args) => args.foreground.watch,

@@ -42,7 +42,6 @@ fn stack_spec(name: &str, stack: &cluster::Stack, pull: Pull) -> Result<v1::Stac
         })
     };
     let files: Vec<_> = stack.files.iter().map(file).collect::<Result<_>>()?;
-    check_password_files(stack, &files)?;
     let total: usize = files.iter().map(|file| file.content.len()).sum();
     if total > MAX_TOTAL_BYTES {
         let what = format!(
@@ -75,18 +74,18 @@ fn stack_spec(name: &str, stack: &cluster::Stack, pull: Pull) -> Result<v1::Stac
     })
 }
 
-/// Rejects the password file of a route if a stray character would lock a user out.
-fn check_password_files(stack: &cluster::Stack, files: &[v1::CreateFileRequest]) -> Result<()> {
+/// Returns a warning for each password file of a route in which a stray character locks a user out.
+fn password_file_warnings(stack: &cluster::Stack, files: &[v1::CreateFileRequest]) -> Vec<String> {
+    let mut warnings = Vec::new();
     for name in stack.services.values().flat_map(|member| member.spec.password_secrets()) {
         let file = files.iter().find(|file| file.kind() == v1::FileKind::Secret && file.name == *name);
         if let Some(stray) = file.and_then(|file| key_text::describe_stray_in_htpasswd(&file.content)) {
-            return Err(Failure::failed(format!(
-                "a route cannot use secret {name} for basic authentication: {stray}"
-            ))
-            .hint("remove that character from the file"));
+            warnings.push(format!(
+                "secret {name} is a route's password file, but {stray}, so that user cannot log in"
+            ));
         }
     }
-    Ok(())
+    warnings
 }
 
 /// Returns the volume's scope: per node if only global services mount the volume, otherwise single.

@@ -11,7 +11,7 @@ use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 
 use super::reruns::{self, depends_on, is_sidecar_of, sort_by_dependencies};
-use crate::cli::WaitArgs;
+use crate::cli::{StopTimeout, WaitArgs};
 use crate::client::Client;
 use crate::failure::{Failure, FailureCode, Result};
 use crate::flags::Mode;
@@ -164,6 +164,10 @@ async fn kill_and_stop(
         send_signal(client, tasks, "CONT").await;
     }
     let stopped = marked?;
+    // A task that was still starting has no container to signal yet.
+    let names: Vec<String> = specs.iter().map(|spec| spec.name.clone()).collect();
+    super::stop_timeout::set(client, &names, StopTimeout { stop_timeout: Some(0), min_stop_timeout: None })
+        .await?;
     stream::iter(tasks)
         .for_each_concurrent(MAX_PARALLEL_SIGNALS, |task| end_grace_period(client, task))
         .await;

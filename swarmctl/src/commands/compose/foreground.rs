@@ -56,6 +56,9 @@ pub async fn up(
         if is_exact {
             startup.finish(client, &stack.name, &goal, args.wait.timeout).await?;
         }
+        if options.watch {
+            super::watch::watch(client, &args.stack_args.project, names).await?;
+        }
         std::future::pending::<Result<()>>().await
     };
     let reason = tokio::select! {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use swarm_compose::{MAX_FILE_BYTES, text_file};
-use swarm_model::{DockerContainer, Stack, SystemFields};
+use swarm_model::{DockerContainer, Stack, SystemFields, empty_values};
 use swarm_proto::v1;
 
 use crate::cli::{ComposeRunArgs, ImageArgs, ProjectArgs, ProjectFiles, StackSpecArgs, UpOptions, WaitArgs};
@@ -192,7 +192,13 @@ fn one_off_task(mut task: v1::TaskSpec, env: Vec<String>, args: &ComposeRunArgs)
     container.networks.iter_mut().filter(|_| !args.use_aliases).for_each(|network| network.aliases.clear());
     container.chosen_addresses.clear();
     if let Some(entrypoint) = &args.entrypoint {
-        container.entrypoint = parse::entrypoint(entrypoint);
+        // As in Compose, an empty entrypoint without a command leaves the image's command to run.
+        let keeps_image_command = entrypoint.trim().is_empty() && command.is_empty();
+        container.entrypoint = if keeps_image_command {
+            empty_values::without_entrypoint()
+        } else {
+            parse::entrypoint(entrypoint)
+        };
     }
     if args.entrypoint.is_some() || !command.is_empty() {
         container.args = command.to_vec();

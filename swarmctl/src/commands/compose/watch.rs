@@ -7,11 +7,10 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use clap::{Args, FromArgMatches};
 use swarm_proto::v1;
 
-use super::deployed::{full_names, running_tasks};
-use crate::cli::{ComposeWatchArgs, DeployArgs, ProjectArgs};
+use super::deployed::{DeployedServices, running_tasks};
+use crate::cli::{ComposeWatchArgs, DeployArgs, ProjectArgs, ProjectFiles};
 use crate::client::Client;
 use crate::deploy::apply::{self, ExitedServicePolicy};
 use crate::deploy::progress::FollowUntil;
@@ -36,17 +35,14 @@ pub async fn run(client: &Client, project: &ProjectArgs, args: &ComposeWatchArgs
 
 /// Applies the rules of `services`, or of all services if the list is empty, until Ctrl-C. The services must be
 /// deployed. A failed action is printed, and watching continues.
-#[expect(dead_code, reason = "for up --watch")]
 pub async fn watch(client: &Client, project: &ProjectArgs, services: &[String]) -> Result<()> {
     Session::new(client, project, services, false)?.run().await
 }
 
-/// Returns the arguments of `up --build` without other flags.
+/// Returns the arguments of `up --build --remove-orphans=false`.
 fn deploy_args(project: &ProjectArgs, quiet: bool) -> Result<DeployArgs> {
-    let matches = DeployArgs::augment_args(clap::Command::new("up")).try_get_matches_from(["up"]);
-    let args = matches.and_then(|matches| DeployArgs::from_arg_matches(&matches));
-    let mut args =
-        args.map_err(|error| Failure::usage("invalid environment variable").cause(error.to_string()))?;
+    let mut args = DeployArgs::default();
+    args.stack_args.project_files = ProjectFiles::from_environment().map_err(Failure::usage)?;
     args.stack_args.project = project.clone();
     args.stack_args.images.build = true;
     args.wait.quiet = quiet;
@@ -69,12 +65,6 @@ struct Session<'a> {
 
 impl<'a> Session<'a> {
     fn new(client: &'a Client, project: &'a ProjectArgs, services: &[String], quiet: bool) -> Result<Self> {
-        if project.file.iter().any(|file| file == "-") {
-            return Err(Failure::usage(
-                "cannot watch a project from stdin, because each rebuild reads the files again",
-            )
-            .hint("pass the Compose file with -f FILE"));
-        }
         let rules: Arc<[Rule]> = rules::read(&project::open_selected(project, services)?, services)?.into();
         let paths: Vec<PathBuf> = rules.iter().map(|rule| rule.path.clone()).collect();
         let filter = Arc::clone(&rules);
@@ -134,7 +124,7 @@ impl<'a> Session<'a> {
             );
         }
         if steps.restarts {
-            let full_names = full_names(client, self.project, &names).await?;
+            let full_names = DeployedServices::find(client, self.project, &names).await?.full_names()?;
             refresh::restart(client, self.project, &full_names, &self.deploy_args.wait).await?;
             eprintln!("{service}: restarted");
         }
@@ -155,7 +145,10 @@ impl<'a> Session<'a> {
         if !(actions().any(Action::syncs) && actions().any(Action::restarts)) {
             return Ok(());
         }
-        let name = full_names(self.client, self.project, &[service.to_owned()]).await?.concat();
+        let name = DeployedServices::find(self.client, self.project, &[service.to_owned()])
+            .await?
+            .full_names()?
+            .concat();
         let spec = services::get(self.client, &name).await?.spec.unwrap_or_default();
         if Mode::from_spec(&spec).is_job()
             || spec.task.and_then(|task| task.restart).is_some_and(|it| it.in_place)

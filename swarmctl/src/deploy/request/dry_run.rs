@@ -77,6 +77,7 @@ pub async fn dry_run(
     if request.spec != spec {
         response = send(client, request, volumes).await?;
     }
+    warnings.extend(request.spec.iter().flat_map(|spec| super::password_file_warnings(stack, &spec.files)));
     response.warnings.extend(warnings);
     let unmounted = unmount_warnings(stack, &mounted);
     // Newer managers detect by themselves that a deployment unmounts a volume.
