@@ -1,4 +1,4 @@
-"""The intended differences from Compose. Each entry also belongs in docs/reference/compose-commands.md."""
+"""The intended differences from Compose. Each entry also belongs in docs/guides/deploy/compose-scripts.md."""
 
 import re
 from collections.abc import Callable
