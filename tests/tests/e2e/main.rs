@@ -8,6 +8,7 @@ mod bad_input;
 mod builds;
 mod certificates;
 mod chaos;
+mod compose_commands;
 mod compose_names;
 mod compose_notes;
 mod container_processes;

@@ -441,6 +441,31 @@ fn one_replica_restarts_in_place_unless_overridden() {
 }
 
 #[test]
+fn exact_mode_has_compose_s_defaults_and_keeps_explicit_settings() {
+    use swarm_model::{FailureAction, RestartCondition};
+    let exact = |service: &str| {
+        let mut stack = stack(service).unwrap();
+        stack.apply_container_defaults();
+        stack.apply_exact_defaults().map(|()| stack.services["web"].spec.clone())
+    };
+    for (service, restarts, continues) in [
+        ("init: true", false, true),
+        ("deploy: {replicas: 3}", false, true),
+        ("restart: always", true, true),
+        ("deploy: {restart_policy: {condition: on-failure}}", true, true),
+        ("ports: ['80:80']", false, false),
+        ("deploy: {update_config: {failure_action: rollback}}", false, false),
+    ] {
+        let spec = exact(service).unwrap();
+        assert!(spec.task.restart.in_place, "{service}");
+        assert_eq!(spec.task.restart.condition != RestartCondition::None, restarts, "{service}");
+        assert_eq!(spec.update.failure_action == FailureAction::Continue, continues, "{service}");
+    }
+    let error = exact("container_name: a, deploy: {replicas: 2}").unwrap_err().to_string();
+    assert!(error.contains("container_name"), "{error}");
+}
+
+#[test]
 fn ports_are_discarded_with_a_note_on_the_host_network() {
     let stack = stack("network_mode: host, ports: ['8080:8080']").unwrap();
     assert_eq!(stack.services["web"].spec.ports, []);

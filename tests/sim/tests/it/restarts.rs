@@ -48,3 +48,34 @@ fn a_failing_pull_is_not_retried_at_the_rate_of_crashes() {
     world.run_for(Duration::from_secs(10));
     assert_eq!(world.tasks("worker").len(), 2);
 }
+
+#[test]
+fn scaling_down_replicas_with_an_identity_removes_exited_ones_and_then_the_highest_numbers() {
+    let mut world = TestWorld::with_agents(1, 1, 4);
+    let mut spec = specs::service("web", 4);
+    spec.task.restart.in_place = true;
+    spec.task.restart.condition = swarm_model::RestartCondition::None;
+    world.run_service(&spec, 4);
+    let task = |world: &mut TestWorld, slot| {
+        world.running("web").into_iter().find(|view| view.task.slot == slot).unwrap().task
+    };
+    let scale = |world: &mut TestWorld, replicas| {
+        world.update(specs::with_replicas(&spec, replicas));
+        world.run_for(Duration::from_secs(60));
+        world.running("web").iter().map(|view| view.task.slot).collect::<std::collections::BTreeSet<_>>()
+    };
+    // Slot 1 moves to the node of slot 2, which other services would lose first.
+    for slot in [4, 3] {
+        let node = task(&mut world, slot).node.unwrap();
+        world.set_availability(node, swarm_model::Availability::Pause);
+    }
+    let node = task(&mut world, 1).node.unwrap();
+    world.set_availability(node, swarm_model::Availability::Drain);
+    world.run_for(Duration::from_secs(30));
+    assert_eq!(scale(&mut world, 3), [1, 2, 3].into());
+
+    let first = task(&mut world, 1).id;
+    world.exit_task(first, 1);
+    world.run_for(Duration::from_secs(10));
+    assert_eq!(scale(&mut world, 2), [2, 3].into());
+}

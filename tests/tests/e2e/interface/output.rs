@@ -13,6 +13,7 @@ use super::{run, wait_for};
 const WITHOUT_TABLE: &[&str] = &[
     "capacity",
     "compose config",
+    "compose version",
     "doctor",
     "events",
     "explain",

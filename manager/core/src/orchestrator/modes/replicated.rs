@@ -30,8 +30,8 @@ pub(super) fn surplus_slots(
     let (service, mut ranks) = (input.service, removal_ranks(slots));
     ranks.sort_unstable();
     if service.spec.keeps_identity() {
-        // Such replicas are known by their numbers, so the remaining numbers get no gaps.
-        ranks.sort_by_key(|rank| (rank.placed, rank.slot));
+        // Such replicas are known by their numbers, so a scale-down of running replicas leaves no gaps.
+        ranks.sort_by_key(|rank| (rank.placed, rank.running, rank.slot));
     }
     for depth in (1..=service.spec.task.placement.preferences.len()).rev() {
         let mut sizes = BTreeMap::new();

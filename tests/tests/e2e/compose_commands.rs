@@ -1,0 +1,81 @@
+//! Compose's commands in both modes.
+
+use std::process::Command;
+
+use swarm_tests::e2e::{Cluster, Output, binary, eventually, require_root};
+
+const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+
+#[test]
+fn exact_mode_gives_the_recorded_answers_of_docker_compose() {
+    require_root();
+    let mut replay = Command::new(format!("{ROOT}/tools/test-differential"));
+    replay.args(["--replay", "--nodes", "1", "--bin"]).arg(binary("swarmctl").parent().unwrap());
+    Output::of(&mut replay).assert_code(0);
+}
+
+#[test]
+fn the_manual_lists_the_declared_differences() {
+    let read = |path| std::fs::read_to_string(format!("{ROOT}/{path}")).unwrap();
+    let (code, manual) =
+        (read("tests/differential/declared.py"), read("docs/guides/deploy/compose-scripts.md"));
+    let declared: Vec<_> =
+        code.split(" Declaration(\n").skip(1).filter_map(|it| it.split('"').nth(1)).collect();
+    let table = manual.split_once("| Kind |").unwrap().1.lines().skip(2);
+    let listed: Vec<_> = table.map_while(|row| row.split('|').nth(1)).map(str::trim).collect();
+    assert_eq!(declared, listed);
+}
+
+const PROJECT: &str = "
+name: shop
+services:
+  web: {build: ., image: 'built:1', init: true, command: [sleep, '600']}
+  db: {image: 'busybox:1', init: true, command: [sleep, '600'], volumes: [/data]}
+  job: {image: 'busybox:1', command: [sh, -c, 'exit 3'], restart: 'no', profiles: [job]}
+";
+
+#[test]
+fn native_commands_keep_tasks_images_and_data() {
+    let cluster = Cluster::start(1).with_busybox();
+    cluster.write("Dockerfile", "FROM busybox:1\nARG X=default\nENV X=$X\n");
+    let file = cluster.write("compose.yaml", PROJECT);
+    let compose = |line: &str| cluster.ctl(&format!("compose -f '{file}' {line}"));
+    let ok = |line: &str| cluster.ctl_ok(&format!("compose -f '{file}' {line}")).trim().to_owned();
+    let services = |state: &str| ok(&format!("ps --services --status {state}"));
+
+    ok("build --build-arg X=given");
+    ok("create");
+    assert_eq!(services("running"), "");
+    ok("start");
+    assert_eq!(ok("exec -T web sh -c 'echo $X'"), "given");
+
+    let first = cluster.running("shop_web").remove(0).id;
+    ok("scale web=2");
+    assert!(cluster.wait_running("shop_web", 2).iter().any(|task| task.id == first));
+    ok("scale web=1");
+    assert_eq!(cluster.wait_running("shop_web", 1)[0].id, first);
+
+    ok("pause db");
+    assert_eq!(services("paused"), "db");
+    ok("unpause db");
+
+    ok("exec -T db sh -c 'echo kept >/data/file'");
+    ok("up -V db");
+    compose("exec -T db test -e /data/file").assert_code(1);
+    cluster.ctl_ok("volume undo --stack shop");
+    assert_eq!(ok("exec -T db busybox cat /data/file"), "kept");
+
+    ok("down db");
+    assert_eq!(services("running"), "web");
+    ok("up --no-recreate db");
+    assert_eq!(ok("exec -T db busybox cat /data/file"), "kept");
+
+    ok("up -d job");
+    eventually("job has exited", || {
+        swarm_tests::e2e::ensure(services("exited") == "job", services("exited"))
+    });
+    compose("wait job").assert_code(3);
+    ok("run -d web");
+    assert_eq!(cluster.ctl_ok("service ls -q --filter name=shop-web-run").lines().count(), 1);
+    cluster.finish();
+}
