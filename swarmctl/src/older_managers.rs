@@ -37,11 +37,20 @@ pub async fn check_service(client: &Client, spec: &v1::ServiceSpec) -> Result<()
 }
 
 /// Removes an empty entrypoint and unset variables, with a warning, if a node would reject them.
-pub async fn adapt_service(client: &Client, spec: &mut v1::ServiceSpec) -> Result<()> {
+pub async fn adapt_service(
+    client: &Client,
+    spec: &mut v1::ServiceSpec,
+    stored: Option<&v1::ServiceSpec>,
+) -> Result<()> {
     let Some(container) = spec.task.as_mut().and_then(|task| task.container.as_mut()) else { return Ok(()) };
     let (mut entrypoint, mut env) = (container.entrypoint.clone(), container.env.clone());
     let removed = empty_values::remove(&mut entrypoint, &mut env);
     if !removed.is_empty() && !has_format(client, empty_values::FORMAT).await? {
+        let stored_env = stored.and_then(v1::ServiceSpec::container).into_iter().flat_map(|it| &it.env);
+        let was_unset = |entry: &&String| {
+            entry.split_once('=').is_some_and(|(name, _)| container.env.iter().any(|it| it == name))
+        };
+        env.extend(stored_env.filter(was_unset).cloned());
         (container.entrypoint, container.env) = (entrypoint, env);
         removed.iter().for_each(|it| eprintln!("warning: {it} has no effect until all nodes are upgraded"));
     }

@@ -26,7 +26,7 @@ pub async fn get(client: &Client, name: &str) -> Result<v1::Service> {
 
 /// Creates a service and prints the managers' warnings to stderr.
 pub async fn create(client: &Client, mut spec: v1::ServiceSpec) -> Result<v1::Service> {
-    older_managers::adapt_service(client, &mut spec).await?;
+    older_managers::adapt_service(client, &mut spec, None).await?;
     older_managers::check_service(client, &spec).await?;
     published_ports::warn_of_unknown_addresses(client, [&spec]).await;
     // The client-generated request ID makes retries idempotent.
@@ -60,7 +60,7 @@ pub async fn edit_spec_with_mode(
         let mut spec = service.spec.clone().unwrap_or_default();
         edit(&mut spec);
         load_policy::check(&spec).map_err(Failure::usage)?;
-        older_managers::adapt_service(client, &mut spec).await?;
+        older_managers::adapt_service(client, &mut spec, service.spec.as_ref()).await?;
         older_managers::check_service(client, &spec).await?;
         let version = service.meta.map_or(0, |meta| meta.version);
         let request = v1::UpdateServiceRequest {

@@ -51,12 +51,14 @@ def _kept_host_name(difference):
 
 
 def _scaled_without_recreation(difference):
-    """Compose recreates a container when its service gets its first `deploy` key."""
+    """Compose recreates a container when its service gets its first `deploy` key, and on `scale` if it has `env_file`."""
     versions = [service for name, service in difference.case.service_versions() if name == difference.service]
+    gets_deploy_key = {"deploy" in service for service in versions} == {True, False}
+    scales_with_env_file = subcommand(difference.step) == "scale" and any("env_file" in it for it in versions)
     return (
         difference.field == "files_since_step"
         and difference.docker == str(difference.index + 1)
-        and {"deploy" in service for service in versions} == {True, False}
+        and (gets_deploy_key or scales_with_env_file)
     )
 
 

@@ -58,8 +58,11 @@ fields! {
     restarts_with, set_restarts_with: Option<&String> = "swarm.restarts-with";
 
     // Images.
-    /// The names of the arguments with which `compose build` overrode the files. `up` does not rebuild such an image.
+    /// The names of the arguments with which `compose build` overrode the files. `up` does not rebuild such an image
+    /// until its sources change.
     build_arguments, set_build_arguments: Option<&String> = "swarm.build-arguments";
+    /// The digest of the sources of such an image.
+    build_sources, set_build_sources: Option<&String> = "swarm.build-sources";
 
     // Volumes.
     /// The service for whose anonymous volume, or whose image's `VOLUME`, `up` created the volume.

@@ -71,6 +71,12 @@ impl Listing {
         Ok(Self(all))
     }
 
+    /// Returns the local path of each regular file, by its path in the archive.
+    pub fn files(&self) -> BTreeMap<&Path, &Path> {
+        let files = self.0.iter().map(|(_, entry)| entry).filter(|entry| entry.metadata.is_file());
+        files.map(|entry| (entry.name.as_path(), entry.path.as_path())).collect()
+    }
+
     /// Writes an archive of the changes for a receiver that has the fingerprints `remote`.
     pub fn pack(&self, remote: &HashSet<FileFingerprint>, out: impl Write) -> io::Result<()> {
         let local: HashSet<FileFingerprint> = self.0.iter().map(|(mark, _)| *mark).collect();

@@ -192,13 +192,9 @@ impl Printer<'_> {
             };
             let Some(entry) = entry else { break };
             if self.is_shown(&entry)
-                && let Some(mut line) = joiner.push(entry.clone())
+                && let Some(line) = joiner.push(entry.clone())
             {
                 let text = self.format(&line);
-                // The tasks of one container share a prefix, and --tail counts their lines together.
-                if let Some(prefix) = self.options.prefixes.get(&line.task_id) {
-                    line.task_id.clone_from(prefix);
-                }
                 sorter.push(&line, text, self.tail_scope(&line)).map_err(sort_failure)?;
             }
             if sorter.is_full() {
@@ -223,10 +219,15 @@ impl Printer<'_> {
 
     /// The nodes apply --tail to each task and access log. Matches and requests are counted across all.
     fn tail_scope(&self, line: &v1::LogEntry) -> TailScope {
+        // The tasks of one container share a prefix.
+        let prefixes = &self.options.prefixes;
+        let prefix = prefixes.get(&line.task_id);
+        if let Some(number) = prefixes.values().position(|it| Some(it) == prefix) {
+            return TailScope::Container(number as u64);
+        }
         match (self.options.grep.is_some() || line.access, self.until) {
             (true, _) => TailScope::AllTasks,
             (false, Some(_)) => TailScope::EachTask,
-            (false, None) if !self.options.prefixes.is_empty() => TailScope::EachTask,
             (false, None) => TailScope::Unlimited,
         }
     }

@@ -59,7 +59,7 @@ pub fn content_digest(path: &Path) -> io::Result<Option<String>> {
             digest.update(part);
         }
     }
-    Ok(Some(digest.finalize().iter().take(16).map(|byte| format!("{byte:02x}")).collect()))
+    Ok(Some(hex::encode(&digest.finalize()[..16])))
 }
 
 /// Visits all entries until `visit` returns false. Does not follow symlinks below `root`, and skips vanished files.

@@ -1,8 +1,10 @@
 //! Builds the images of the Compose services that have a `build:` section.
 
 use std::collections::BTreeMap;
+use std::io::Read;
 use std::path::PathBuf;
 
+use sha2::{Digest, Sha256};
 use swarm_compose::Project;
 use swarm_compose::cluster::{Build, Content, Stack};
 use swarm_docker::to_docker::{familiar_name, split_tag};
@@ -14,7 +16,7 @@ use super::preview;
 use crate::cli::{BuildArgs, BuildSecret, BuildSsh, ProgressFormat, SecretSource, StackSpecArgs};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
-use crate::image_build::{base_images, build_all, pin_base};
+use crate::image_build::{base_images, build_all, pin_base, read_context};
 
 pub enum BuildPurpose<'a> {
     Deployment,
@@ -25,7 +27,7 @@ pub enum BuildPurpose<'a> {
 }
 
 /// Pins services to the stored image that a build would replace, where the user expects that image to run: in exact mode,
-/// and if `compose build` was given arguments that the files do not have. `--build` turns both off.
+/// and if `compose build` was given arguments that the files do not have, until the sources change. `--build` turns both off.
 pub async fn keep_existing(
     client: &Client,
     stack: &mut Stack,
@@ -38,14 +40,19 @@ pub async fn keep_existing(
         args.images.build || service.is_some_and(|it| it.text_of("pull_policy") == "build")
     };
     let (is_exact, mut kept) = (args.project.mode.is_exact(), BTreeMap::new());
-    for (name, member) in
-        stack.services.iter().filter(|(name, it)| it.build.is_some() && !always_builds(name))
-    {
+    for (name, member) in stack.services.iter().filter(|(name, _)| !always_builds(name)) {
+        let Some(build) = &member.build else { continue };
         let image = &member.spec.task.container.image.name;
         let Some((digest, labels)) = stored_image(client, image).await else { continue };
         match labels.build_arguments() {
             _ if is_exact => {}
             Some(_) if args.images.no_build => continue,
+            Some(names) if labels.build_sources() != sources_digest(build).ok().as_ref() => {
+                eprintln!(
+                    "warning: the sources of {name} have changed, so it is built without --build-arg {names}"
+                );
+                continue;
+            }
             Some(_) if quiet => {}
             Some(names) => eprintln!(
                 "{name} keeps its image, which was built with --build-arg {names}; to build it from the files: --build"
@@ -60,6 +67,22 @@ pub async fn keep_existing(
             (image.name, member.build) = (format!("{name}@{digest}"), None);
         }
     }
+}
+
+/// Returns a digest of the Dockerfile, of the files in the build contexts, and of the target.
+pub fn sources_digest(build: &Build) -> Result<String> {
+    let mut inline_files = Vec::new();
+    let context = read_context(&build_args("", build, true, &mut inline_files)?)?;
+    let mut digest = Sha256::new_with_prefix(format!("{:?}", (&context.dockerfile, &build.target)));
+    let mut buffer = vec![0; 1 << 16];
+    for (name, path) in context.list()?.files() {
+        digest.update(format!("\0{}\0", name.display()));
+        let mut file = std::fs::File::open(path)?;
+        while let count @ 1.. = file.read(&mut buffer)? {
+            digest.update(&buffer[..count]);
+        }
+    }
+    Ok(hex::encode(digest.finalize()))
 }
 
 /// Returns the digest and the labels of an image in the cluster's store.

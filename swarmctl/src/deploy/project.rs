@@ -1,18 +1,18 @@
 //! Loads the local Compose files.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::path::Path;
-use std::sync::{Mutex, OnceLock};
+use std::sync::{Mutex, PoisonError};
 
 use swarm_compose::{LoadOptions, MAX_FILE_BYTES, PreviewOptions, Project, SkippedSteps, text_file};
 
 use crate::cli::ProjectArgs;
 use crate::failure::{Failure, Result};
 
-/// One command may load the project several times, but can read stdin only once and warns only once.
-static STDIN: OnceLock<String> = OnceLock::new();
+/// One command may load the project several times, but can read stdin or a pipe only once, and warns only once.
+static STREAMS: Mutex<BTreeMap<String, String>> = Mutex::new(BTreeMap::new());
 static REPORTED_VARIABLES: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
 /// Loads the Compose project that `args` selects, and warns about unset variables.
@@ -70,14 +70,17 @@ struct LocalDisk;
 
 impl swarm_compose::Files for LocalDisk {
     fn read(&self, path: &str) -> io::Result<String> {
-        match path {
-            "-" => match STDIN.get() {
-                Some(text) => Ok(text.clone()),
-                None => text_file::read(io::stdin(), MAX_FILE_BYTES)
-                    .map(|text| STDIN.get_or_init(|| text).clone()),
-            },
-            path => text_file::read(File::open(path)?, MAX_FILE_BYTES),
+        if path != "-" && std::fs::metadata(path)?.is_file() {
+            return text_file::read(File::open(path)?, MAX_FILE_BYTES);
         }
+        let mut streams = STREAMS.lock().unwrap_or_else(PoisonError::into_inner);
+        let text = match streams.get(path) {
+            Some(text) => return Ok(text.clone()),
+            None if path == "-" => text_file::read(io::stdin(), MAX_FILE_BYTES)?,
+            None => text_file::read(File::open(path)?, MAX_FILE_BYTES)?,
+        };
+        streams.insert(path.to_owned(), text.clone());
+        Ok(text)
     }
 
     fn resolve_symlinks(&self, path: &str) -> String {

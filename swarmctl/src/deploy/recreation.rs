@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use swarm_compose::cluster::Stack;
 use swarm_model::TaskSpec;
 use swarm_proto::v1;
+use tonic::Code;
 
 use crate::cli::UpOptions;
 use crate::client::Client;
@@ -27,16 +28,15 @@ pub async fn adjust(
     else {
         return Ok(false);
     };
-    let state = match options.no_start {
-        true => ProjectState::fetch(client, &planned.name).await?,
-        false => ProjectState::new(&planned.name, &client.list_services().await?, &[]),
-    };
+    let state = ProjectState::fetch(client, &planned.name).await?;
     let deployed = |spec: &v1::ServiceSpec| state.service(&spec.name)?.spec.as_ref();
     let mut kept = planned.services.clone();
     for spec in &mut kept {
         match (deployed(spec), stack.tasks_at_other_count.get(&spec.name)) {
             (Some(old), _) if options.no_recreate => keep_definition(spec, old),
-            (Some(old), Some(other)) => keep_count_defaults(spec, old, other),
+            (Some(old), Some(other)) if !starts_replacing_unhealthy(&state, spec, old) => {
+                keep_count_defaults(spec, old, other)
+            }
             _ => {}
         }
     }
@@ -49,12 +49,13 @@ pub async fn adjust(
         let spec = v1::StackSpec { services: kept.iter().map(unscaled).collect(), ..planned.clone() };
         replaced =
             replaced_services(client, v1::DeployStackRequest { spec: Some(spec), ..request.clone() }, &kept)
-                .await;
+                .await?;
     }
     let choose = |(new, kept): (&v1::ServiceSpec, v1::ServiceSpec)| {
         let is_replaced = replaced.contains(&new.name);
         let is_up = |service: &v1::Service| {
-            service.asleep || state.containers_of(service).iter().any(Container::is_up)
+            let is_scheduled = service.spec.as_ref().is_some_and(|it| it.schedule.is_some() && !it.stopped);
+            service.asleep || is_scheduled || state.containers_of(service).iter().any(Container::is_up)
         };
         let keeps_running = !is_replaced && state.service(&new.name).is_some_and(is_up);
         let spec = if is_replaced { new.clone() } else { kept };
@@ -72,15 +73,33 @@ async fn replaced_services(
     client: &Client,
     probe: v1::DeployStackRequest,
     all: &[v1::ServiceSpec],
-) -> BTreeSet<String> {
+) -> Result<BTreeSet<String>> {
     let probe = v1::DeployStackRequest { dry_run: true, ..probe };
     match client.retry(|| async { client.stacks().deploy(probe.clone()).await }).await {
         Ok(response) => {
             let changes = response.into_inner().changes.into_iter();
-            changes.filter(|it| it.kind == "service" && it.tasks > 0).map(|it| it.name).collect()
+            Ok(changes.filter(|it| it.kind == "service" && it.tasks > 0).map(|it| it.name).collect())
         }
-        Err(_) => all.iter().map(|spec| spec.name.clone()).collect(),
+        Err(status) if matches!(status.code(), Code::InvalidArgument | Code::FailedPrecondition) => {
+            Ok(all.iter().map(|spec| spec.name.clone()).collect())
+        }
+        Err(status) => Err(status.into()),
     }
+}
+
+/// Whether the new replica count makes the cluster replace unhealthy tasks. A running task cannot take over that setting.
+fn starts_replacing_unhealthy(
+    state: &ProjectState,
+    spec: &v1::ServiceSpec,
+    deployed: &v1::ServiceSpec,
+) -> bool {
+    let keeps_unhealthy = |spec: &v1::ServiceSpec| spec.container().is_some_and(|it| it.keep_unhealthy);
+    let is_checked = |it: &Container<'_>| it.health() != v1::HealthState::Unspecified;
+    keeps_unhealthy(deployed)
+        && !keeps_unhealthy(spec)
+        && state
+            .service(&spec.name)
+            .is_some_and(|service| state.containers_of(service).iter().any(is_checked))
 }
 
 fn keep_definition(spec: &mut v1::ServiceSpec, deployed: &v1::ServiceSpec) {

@@ -29,15 +29,59 @@ fn the_manual_lists_the_declared_differences() {
 const PROJECT: &str = "
 name: shop
 services:
-  web: {build: ., image: 'built:1', init: true, command: [sleep, '600']}
+  web: {build: source, image: 'built:1', init: true, command: [sleep, '600']}
   db: {image: 'busybox:1', init: true, command: [sleep, '600'], volumes: [/data]}
+  side: {image: 'busybox:1', init: true, network_mode: 'service:db'}
   job: {image: 'busybox:1', command: [sh, -c, 'exit 3'], restart: 'no', profiles: [job]}
 ";
 
 #[test]
-fn native_commands_keep_tasks_images_and_data() {
-    let cluster = Cluster::start(1).with_busybox();
-    cluster.write("Dockerfile", "FROM busybox:1\nARG X=default\nENV X=$X\n");
+fn native_commands_lose_nothing() {
+    Cluster::start(1).with_busybox().run_in_turn(&[keep_tasks_images_and_data, keep_what_was_not_named]);
+}
+
+fn keep_what_was_not_named(cluster: &Cluster) {
+    let project = |volume: &str| {
+        format!(
+            "name: blog
+services:
+  db: {{image: 'busybox:1', init: true, volumes: ['data:/data']}}
+  web: {{image: 'busybox:1', init: true, healthcheck: {{test: 'true', interval: 1s}}}}
+  cron: {{image: 'busybox:1', command: ['true'], x-swarm: {{schedule: '0 0 1 1 *'}}, deploy: {{mode: replicated-job}}}}
+volumes: {{data: {volume}}}"
+        )
+    };
+    let file = cluster.write("blog.yaml", project("{}"));
+    let ok = |line: &str| cluster.ctl_ok(&format!("compose -f '{file}' {line}"));
+    let inspect = |name: &str| cluster.ctl_ok(&format!("service inspect {name}"));
+    ok("up");
+    let scheduled = inspect("blog_cron");
+    ok("create");
+    assert_eq!(inspect("blog_cron"), scheduled);
+
+    // Several replicas need a task that is replaced when it is unhealthy.
+    let single = cluster.running("blog_web").remove(0).id;
+    ok("scale web=2");
+    assert!(cluster.wait_running("blog_web", 2).iter().all(|task| task.id != single));
+
+    cluster.write("compose.yaml", "services: {other: {image: 'busybox:1'}}");
+    let mut down = cluster.ctl_command(1, "down -p blog web --remove-orphans");
+    Output::of(down.current_dir(cluster.directory())).assert_code(0);
+    assert_eq!(cluster.running("blog_db").len(), 1);
+
+    cluster.write("blog.yaml", project("{external: true, name: blog_data}"));
+    ok("down --volumes db");
+    cluster.ctl_ok("volume inspect blog_data");
+
+    let piped = "services: {test: {image: 'busybox:1', command: [sh, -c, 'exit 3']}}";
+    cluster
+        .ctl_with_stdin(1, "up -p piped -f /dev/stdin --exit-code-from test", piped.as_bytes())
+        .assert_code(3);
+}
+
+fn keep_tasks_images_and_data(cluster: &Cluster) {
+    std::fs::create_dir(cluster.path("source")).unwrap();
+    cluster.write("source/Dockerfile", "FROM busybox:1\nARG X=default\nENV X=$X\n");
     let file = cluster.write("compose.yaml", PROJECT);
     let compose = |line: &str| cluster.ctl(&format!("compose -f '{file}' {line}"));
     let ok = |line: &str| cluster.ctl_ok(&format!("compose -f '{file}' {line}")).trim().to_owned();
@@ -55,17 +99,21 @@ fn native_commands_keep_tasks_images_and_data() {
     ok("scale web=1");
     assert_eq!(cluster.wait_running("shop_web", 1)[0].id, first);
 
+    cluster.write("source/file", "changed");
+    compose("up web").assert_exit(0, "built without --build-arg X");
+
     ok("pause db");
     assert_eq!(services("paused"), "db");
     ok("unpause db");
 
     ok("exec -T db sh -c 'echo kept >/data/file'");
     ok("up -V db");
-    compose("exec -T db test -e /data/file").assert_code(1);
+    assert_eq!(ok("exec -T db ls /data"), "");
+    cluster.wait_running("shop_side", 1);
     cluster.ctl_ok("volume undo --stack shop");
     assert_eq!(ok("exec -T db busybox cat /data/file"), "kept");
 
-    ok("down db");
+    ok("down db side");
     assert_eq!(services("running"), "web");
     ok("up --no-recreate db");
     assert_eq!(ok("exec -T db busybox cat /data/file"), "kept");
@@ -77,5 +125,4 @@ fn native_commands_keep_tasks_images_and_data() {
     compose("wait job").assert_code(3);
     ok("run -d web");
     assert_eq!(cluster.ctl_ok("service ls -q --filter name=shop-web-run").lines().count(), 1);
-    cluster.finish();
 }

@@ -32,7 +32,11 @@ pub async fn build(client: &Client, project: &ProjectArgs, args: &ComposeBuildAr
                 overridden.push(name);
             }
         }
-        build.labels.set_build_arguments(Some(&overridden.join(", ")).filter(|names| !names.is_empty()));
+        if !overridden.is_empty() {
+            let sources = images::sources_digest(build)?;
+            build.labels.set_build_sources(Some(&sources));
+            build.labels.set_build_arguments(Some(&overridden.join(", ")));
+        }
         for ssh in &args.ssh {
             build.ssh_agents.retain(|(id, _)| *id != ssh.id);
             build.ssh_agents.push((ssh.id.clone(), ssh.paths.first().map(|path| path.display().to_string())));

@@ -76,7 +76,11 @@ fn services_to_remove(deployed: &DeployedServices, args: &DownArgs) -> Result<Ve
     };
     let mut names: BTreeSet<_> =
         deployed.state.services.iter().filter(is_removed).map(|it| it.name().to_owned()).collect();
-    if args.remove_orphans && (deployed.files.is_some() || !is_exact && !args.services.is_empty()) {
+    // After `-p` without `-f`, the files in this directory may belong to another project.
+    let has_own_files = args.project.project_name.is_none() || !args.project.file.is_empty();
+    if args.remove_orphans
+        && (deployed.files.is_some() || !is_exact && !args.services.is_empty() && has_own_files)
+    {
         names.extend(deployed.orphans(&project::open(&args.project)?));
     }
     Ok(names.into_iter().collect())
@@ -90,10 +94,15 @@ async fn deletable_volumes(
     args: &DownArgs,
 ) -> Result<Vec<String>> {
     let mut names = anonymous_volumes(client, removed).await?;
+    let reads_files = deployed.files.is_none() && removal::has_compose_files(&args.project)?;
+    let all_files = reads_files.then(|| project::open(&args.project)).transpose()?;
     for volume in removal::volumes_of(client, &deployed.state.stack).await? {
         let is_declared = match &deployed.files {
             Some(files) => removal::declares_volume(files, &volume.name),
-            None => args.services.is_empty() || volume.services.iter().any(|name| removed.contains(name)),
+            None => {
+                (args.services.is_empty() || volume.services.iter().any(|name| removed.contains(name)))
+                    && all_files.as_ref().is_none_or(|files| removal::declares_volume(files, &volume.name))
+            }
         };
         let is_named = volume.labels.project_path().is_none() && volume.labels.anonymous_owner().is_none();
         if !is_declared || !is_named || volume.removed {

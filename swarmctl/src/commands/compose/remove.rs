@@ -26,7 +26,10 @@ pub async fn run(client: &Client, project: &ProjectArgs, args: &ComposeRmArgs) -
         return if project.mode.is_exact() { Ok(()) } else { Err(cancelled) };
     }
     let wait = WaitArgs { detach: false, quiet: true, timeout: args.timeout };
-    remove_services(client, &names, &wait).await?;
+    if args.stop {
+        control::stop(client, &names, &wait).await?;
+    }
+    service::run(client, ServiceCommand::Rm { services: names, wait }).await?;
     volume::run(client, VolumeCommand::Rm { volumes, force: false, node: None, purge: false }).await
 }
 

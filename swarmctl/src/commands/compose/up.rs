@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use super::deployed::DeployedServices;
 use super::remove::{anonymous_volumes, remove_services};
 use super::{down, foreground};
-use crate::cli::{DeployArgs, ProjectArgs, UpArgs, UpOptions, WaitArgs};
+use crate::cli::{DeployArgs, ProjectArgs, ProjectFiles, UpArgs, UpOptions, WaitArgs};
 use crate::client::Client;
 use crate::commands::stack::plan;
 use crate::containers::is_one_off;
@@ -14,12 +14,12 @@ use crate::deploy::images::BuildPurpose;
 use crate::deploy::prepare::prepare;
 use crate::deploy::progress::FollowUntil;
 use crate::deploy::project;
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 use crate::output::Format;
 use crate::services::stop_timeout;
 
 pub async fn run(client: &Client, args: UpArgs) -> Result<ExitCode> {
-    let UpArgs { services, mut deploy, foreground, .. } = args;
+    let UpArgs { mut services, mut deploy, foreground, .. } = args;
     let is_exact = deploy.stack_args.project.mode.is_exact();
     let awaited = foreground.exit_code_from.iter().map(|name| ("--exit-code-from", name.clone()));
     deploy.stack_args.up = UpOptions {
@@ -33,6 +33,9 @@ pub async fn run(client: &Client, args: UpArgs) -> Result<ExitCode> {
             .collect(),
         stop_timeout: args.stop,
     };
+    if args.is_scale {
+        deploy.stack_args.project_files = ProjectFiles::from_environment().map_err(Failure::usage)?;
+    }
     deploy.stack_args.force_recreate |= args.renew_anon_volumes;
     if args.dry_run {
         let code = plan::plan(client, &deploy.stack_args, &services, &Format::Table).await?;
@@ -44,7 +47,10 @@ pub async fn run(client: &Client, args: UpArgs) -> Result<ExitCode> {
         crate::stdio::print_results_to_stderr();
     }
     if args.renew_anon_volumes {
-        remove_anonymous_volumes(client, &deploy, &services).await?;
+        let removed = remove_anonymous_volumes(client, &deploy, &services).await?;
+        if !services.is_empty() {
+            services.extend(Vec::from_iter(removed.into_iter().filter(|name| !services.contains(name))));
+        }
     }
     if is_exact {
         let project = &deploy.stack_args.project;
@@ -88,8 +94,13 @@ pub async fn handle_orphans(
     Ok(())
 }
 
-/// Removes the selected services that have anonymous volumes, and moves those volumes to the trash.
-async fn remove_anonymous_volumes(client: &Client, args: &DeployArgs, names: &[String]) -> Result<()> {
+/// Removes the selected services that have anonymous volumes, and moves those volumes to the trash. Returns the short
+/// names of the removed services, which include sidecars.
+async fn remove_anonymous_volumes(
+    client: &Client,
+    args: &DeployArgs,
+    names: &[String],
+) -> Result<Vec<String>> {
     // Nothing is removed unless the project builds and is accepted.
     let prepared = prepare(client, &args.stack_args, names, BuildPurpose::Store, args.wait.quiet).await?;
     let spec = prepared.request.spec.unwrap_or_default();
@@ -112,5 +123,7 @@ async fn remove_anonymous_volumes(client: &Client, args: &DeployArgs, names: &[S
     stop_timeout::set(client, &users, args.stack_args.up.stop_timeout).await?;
     remove_services(client, &users, &WaitArgs { detach: false, quiet: true, timeout: args.wait.timeout })
         .await?;
-    down::remove_volumes(client, volumes, false).await
+    down::remove_volumes(client, volumes, false).await?;
+    let prefix = format!("{}_", spec.name);
+    Ok(users.iter().filter_map(|name| name.strip_prefix(&prefix)).map(str::to_owned).collect())
 }

@@ -18,6 +18,8 @@ pub enum TailScope {
     Unlimited,
     AllTasks,
     EachTask,
+    /// The tasks of the container with this number.
+    Container(u64),
 }
 
 /// The counter of lines that have no limit.
@@ -99,6 +101,7 @@ impl Sorter {
             TailScope::Unlimited => UNLIMITED,
             TailScope::AllTasks => 1,
             TailScope::EachTask => 2 + task_index,
+            TailScope::Container(number) => u64::MAX - number,
         };
         *self.counted_lines.entry(counter).or_default() += 1;
         let line =
@@ -213,6 +216,12 @@ mod tests {
             sorter.push(&entry(task, at.into(), false), vec![at], TailScope::EachTask).unwrap();
         }
         assert_eq!(drain(sorter).flat_map(|line| line.text).collect::<Vec<_>>(), [2, 4, 5]);
+
+        let mut sorter = Sorter::default();
+        for (task, at) in [("new", 3), ("old", 1), ("old", 2)] {
+            sorter.push(&entry(task, at.into(), false), vec![at], TailScope::Container(0)).unwrap();
+        }
+        assert_eq!(drain(sorter).flat_map(|line| line.text).collect::<Vec<_>>(), [2, 3]);
     }
 
     #[test]

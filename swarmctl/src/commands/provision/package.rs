@@ -342,7 +342,7 @@ fn sha256(path: &Path) -> io::Result<String> {
         hash.update(file.buffer());
         file.consume(file.buffer().len());
     }
-    Ok(hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect())
+    Ok(hex::encode(hash.finalize()))
 }
 
 #[cfg(test)]

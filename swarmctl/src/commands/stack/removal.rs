@@ -81,7 +81,7 @@ pub fn declares_volume(project: &Project, volume: &str) -> bool {
 }
 
 /// Whether Compose files should be read. With `-p`, `down` also works without them.
-fn has_compose_files(args: &ProjectArgs) -> Result<bool> {
+pub fn has_compose_files(args: &ProjectArgs) -> Result<bool> {
     if args.project_name.is_none() || !args.file.is_empty() || std::env::var_os("COMPOSE_FILE").is_some() {
         return Ok(true);
     }

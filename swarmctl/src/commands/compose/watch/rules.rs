@@ -52,6 +52,8 @@ pub struct Rule {
     ignored: Vec<(PathBuf, Ignore)>,
     /// The sources of the service's bind mounts. A copy could overwrite its own source there, and cause another change.
     mounted: Vec<PathBuf>,
+    /// The targets of the service's mounts. A removal that includes one would delete data.
+    mount_targets: Vec<PathBuf>,
     syncs_initially: bool,
     command: Option<v1::ExecCommand>,
 }
@@ -125,11 +127,8 @@ impl Rule {
         if let Some(context) = context.filter(|context| context.is_dir() && !path.is_file()) {
             ignored.push((context.clone(), read_dockerignore(&context)?));
         }
-        let binds = service
-            .get("volumes")
-            .map_or(&[][..], Node::list)
-            .iter()
-            .filter(|it| it.text_of("type") == "bind");
+        let mounts = service.get("volumes").map_or(&[][..], Node::list);
+        let binds = mounts.iter().filter(|it| it.text_of("type") == "bind");
         Ok(Self {
             service: name.to_owned(),
             path,
@@ -138,6 +137,7 @@ impl Rule {
             include: node.texts_of("include").next().map(|_| patterns("include")).transpose()?,
             ignored,
             mounted: binds.map(|mount| real_path(mount.text_of("source"))).collect(),
+            mount_targets: mounts.iter().map(|mount| PathBuf::from(mount.text_of("target"))).collect(),
             syncs_initially: action.syncs() && node.is_true("initial_sync"),
             command,
         })
@@ -186,6 +186,7 @@ impl Rule {
             let target: PathBuf = self.target.components().chain(below).collect();
             match path.symlink_metadata().map_err(|error| error.kind()) {
                 _ if target.parent().is_none() => {}
+                Err(_) if self.mount_targets.iter().any(|mount| mount.starts_with(&target)) => {}
                 Err(ErrorKind::NotFound | ErrorKind::NotADirectory) => drop(steps.removals.insert(target)),
                 Ok(_) | Err(_) => drop(steps.copies.insert(target, path)),
             }

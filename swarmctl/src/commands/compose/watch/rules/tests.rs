@@ -80,6 +80,16 @@ fn the_initial_sync_copies_the_files_that_are_not_mounted_and_restarts_nothing()
 }
 
 #[test]
+fn a_removal_never_includes_a_volume() {
+    let (directory, rules) = open(
+        "build: ., volumes: [/app/gone/data], develop: {watch: [{path: src, target: /app, action: sync}]}",
+    );
+    let root = directory.path().canonicalize().unwrap();
+    let changed = ["gone", "gone/data", "other"].map(|path| root.join("src").join(path)).into();
+    assert_eq!(describe(&plan(&rules.unwrap(), &changed)), "-/app/other");
+}
+
+#[test]
 fn rules_that_cannot_work_are_rejected() {
     for (rule, expected) in [
         ("", "none of the selected services"),
