@@ -56,7 +56,7 @@ pub trait Executor: Send + Sync + 'static {
     /// Returns a task's running container, e.g. for `exec` or `attach`.
     fn container(&self, task: TaskId) -> Option<Arc<Container>>;
 
-    /// Gives access to the files and mounts of a standalone container that is not running.
+    /// Gives access to the files and mounts of a container that is not running.
     fn open_idle_container(
         &self,
         _assignment: Arc<Assignment>,

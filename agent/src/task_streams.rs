@@ -173,7 +173,10 @@ impl StreamContext {
                 self.relay_session(task, halves, |container| exec(container, command)).await
             }
             Some(What::Attach(request)) => {
-                self.relay_session(task, halves, move |container| attach(container, request)).await
+                let summary = self.queries.task_summary(task).await;
+                let is_lossless = summary.is_some_and(|it| runs_for_its_client(&it.assignment));
+                self.relay_session(task, halves, move |container| attach(container, request, is_lossless))
+                    .await
             }
             Some(What::CopyOut(request)) => files::copy_out(self, task, request, halves).await,
             Some(What::CopyIn(wire::CopyToTask { path, owners })) => {
@@ -380,8 +383,20 @@ fn exec(container: &Container, command: wire::ExecCommand) -> Result<ContainerSe
     Ok(ContainerSession { has_terminal: command.terminal.is_some(), session, streams })
 }
 
-fn attach(container: &Container, request: wire::AttachCommand) -> Result<ContainerSession, SessionError> {
-    let (session, streams) = container.attach(request.stdin)?;
+/// Whether the task is a single run, as of `run`, whose output may be data. A service must not wait for a slow client.
+fn runs_for_its_client(assignment: &swarm_model::Assignment) -> bool {
+    assignment.spec.container.open_stdin
+        && assignment.spec.restart.condition == swarm_model::RestartCondition::None
+        && !assignment.service_labels.contains_key(swarm_model::Stack::LABEL)
+}
+
+fn attach(
+    container: &Container,
+    request: wire::AttachCommand,
+    is_lossless: bool,
+) -> Result<ContainerSession, SessionError> {
+    let attach = if is_lossless { Container::attach_lossless } else { Container::attach };
+    let (session, streams) = attach(container, request.stdin)?;
     let has_terminal = streams.stderr.is_none();
     if let Some(size) = request.terminal.map(window_size).filter(|_| has_terminal) {
         // Terminal programs redraw after a resize, so this gives the client the full screen at once.

@@ -82,7 +82,12 @@ impl Container {
 
     /// Streams the main command's output from now on. `stdin` also connects its input, if its stdin is open.
     pub fn attach(&self, stdin: bool) -> Result<(Session, StdioStreams), SessionError> {
-        self.send_request(&Request::Attach(AttachRequest { stdin }))?.finish()
+        self.send_request(&Request::Attach(AttachRequest { stdin, lossless: false }))?.finish()
+    }
+
+    /// Like [`Self::attach`], but a slow client slows the container down instead of losing output.
+    pub fn attach_lossless(&self, stdin: bool) -> Result<(Session, StdioStreams), SessionError> {
+        self.send_request(&Request::Attach(AttachRequest { stdin, lossless: true }))?.finish()
     }
 
     /// Lets the container run until `until` ([`crate::since_boot`] clock), when the shim freezes it unless this lease

@@ -217,7 +217,7 @@ fn short_name<'a>(stack: &str, service: &'a v1::Service) -> &'a str {
 }
 
 /// Returns the number of containers that the service has even before they have tasks.
-fn replica_count(service: &v1::Service) -> u32 {
+pub fn replica_count(service: &v1::Service) -> u32 {
     use v1::service_mode::Mode;
     match service.spec.as_ref().and_then(|spec| spec.mode?.mode) {
         Some(Mode::Replicated(replicated)) => replicated.replicas,

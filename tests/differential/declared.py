@@ -9,6 +9,7 @@ from .comparison import Difference
 
 MAX_DECLARATIONS = 8
 DATA_RULE_ERRORS = ("would get an empty anonymous volume", "would share the anonymous volume")
+UPDATE_ERRORS = ("so the old containers keep running", "with --no-recreate, because its definition has changed")
 # Compose cannot give an inline config to a container whose `user` is a name.
 COMPOSE_LIMITS = ("strconv.Atoi: parsing",)
 
@@ -62,6 +63,24 @@ def _scaled_without_recreation(difference):
     )
 
 
+def _kept_old_containers(difference):
+    return (
+        difference.path == ("exit_code",)
+        and (difference.docker, difference.ours) == (0, 1)
+        and any(text in line for text in UPDATE_ERRORS for line in difference.our_answer["stderr"])
+    )
+
+
+def _copied_before_first_start(difference):
+    containers = difference.docker_answer["containers"].values()
+    return (
+        difference.path == ("exit_code",)
+        and (difference.docker, difference.ours) == (0, 1)
+        and subcommand(difference.step) == "cp"
+        and any(it["state"] == "created" and f" {it['service']}:" in difference.step["command"] for it in containers)
+    )
+
+
 def _accepted_what_compose_cannot_do(difference):
     return (
         difference.path == ("exit_code",)
@@ -107,6 +126,17 @@ DECLARATIONS = [
         "A change of only the replica count keeps the containers, so that it interrupts no request.",
         _scaled_without_recreation,
         ends_case=True,
+    ),
+    Declaration(
+        "rolling updates",
+        "Only an update changes the definition of replicas, and an unhealthy one holds it, so that old ones keep serving.",
+        _kept_old_containers,
+        ends_case=True,
+    ),
+    Declaration(
+        "no files before the first start",
+        "A container gets its node when it starts, so `cp` cannot reach it earlier.",
+        _copied_before_first_start,
     ),
     Declaration(
         "limits of Compose",

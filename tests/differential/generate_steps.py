@@ -39,7 +39,8 @@ class Steps:
         while len(self.steps) < length:
             added = self.random.weighted(later if self.steps else first)()
             self.steps += [{"command": step} if isinstance(step, str) else step for step in added]
-        return self.steps
+        last = self._maybe(15, self.copy, self.copy, self.large_output, self.dry_run)
+        return self.steps + [{"command": command} for command in last]
 
     def edit(self):
         return [self.project.edit(), *self.random.weighted({self.up: 10, self.plain_up: 6, self.other_after_edit: 4})()]
@@ -152,6 +153,19 @@ class Steps:
         name = self._long_running_service()
         mark = self._command("exec", self._index(name), name, f"mark step{len(self.steps) + 1}")
         return [mark, *self._maybe(70, self.edit, self.up, self.stop, self.restart, self.down, self.rm, self.scale)]
+
+    def copy(self):
+        name = self._service()
+        return [*self.random.choice([], [f"stop {name}"]), f"cp {name}:/tmp/.starts ./copied"]
+
+    def large_output(self):
+        if any("build" in service for service in self.project.services.values()):
+            return []
+        return [f"run --rm -T --no-deps --entrypoint /bin/busybox {self._service()} seq 500000"]
+
+    def dry_run(self):
+        verb = self.random.choice("down -v", "stop", "restart", "up -d --force-recreate")
+        return [self._command("--dry-run", verb)]
 
     def wait(self):
         name = self._service()

@@ -2,6 +2,7 @@
 
 import json
 import re
+import zlib
 
 from .case import PORT_COUNT
 
@@ -9,6 +10,7 @@ from .case import PORT_COUNT
 FIRST_PORT = 21000
 PORT_BLOCKS = 1000
 GENERATED = "GENERATED"
+MAX_COMPARED_LINES = 1000
 
 
 class Placeholders:
@@ -48,6 +50,8 @@ def comparable_stdout(verb, command, stdout, host_names):
     match verb:
         case "run" if "-d" in words:
             return [_without_id(line) for line in lines]
+        case "run" if len(lines) > MAX_COMPARED_LINES:
+            return [f"{len(lines)} lines with the checksum {zlib.crc32(stdout.encode())}"]
         case "run" | "exec":
             return [variable(line, host_names) for line in lines]
         case "ps":

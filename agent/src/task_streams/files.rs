@@ -15,8 +15,8 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 use super::{
-    ContainerSession, StreamContext, StreamHalves, UNSUPPORTED_MESSAGE, reject, send_message, send_success,
-    start_rejection,
+    ContainerSession, StreamContext, StreamHalves, TaskSummary, UNSUPPORTED_MESSAGE, reject, send_message,
+    send_success, start_rejection,
 };
 
 pub(super) async fn copy_out(
@@ -32,7 +32,7 @@ pub(super) async fn copy_out(
     }
 }
 
-/// Copies files in the task's container. An idle container stands in for a standalone container that is not running.
+/// Copies files in the task's container. An idle container stands in for one that is not running but has kept its files.
 pub(super) async fn copy(
     node: &StreamContext,
     task: TaskId,
@@ -47,8 +47,11 @@ pub(super) async fn copy(
         })
     };
     let summary = node.queries.task_summary(task).await;
+    let has_files = |it: &TaskSummary| {
+        it.assignment.keeps_container_files() || it.assignment.keeps_files && it.state.is_final()
+    };
     let is_stopped = node.executor.container(task).is_none();
-    let Some(summary) = summary.filter(|it| is_stopped && it.assignment.keeps_container_files()) else {
+    let Some(summary) = summary.filter(|it| is_stopped && has_files(it)) else {
         return node.relay_session(task, halves, open).await;
     };
     match node.executor.open_idle_container(Arc::clone(&summary.assignment)).await {

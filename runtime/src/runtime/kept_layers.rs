@@ -4,7 +4,7 @@
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, symlink};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use swarm_remove::remove_tree;
 
@@ -20,7 +20,11 @@ const KEPT_LAYERS_DIR: &str = ".kept";
 impl Runtime {
     /// Makes the next [`Self::restart`] of the container `id` use the kept layer `name`, which is created if missing.
     pub fn use_kept_layer(&self, id: &str, name: &str) -> io::Result<()> {
-        let (directory, kept) = (self.directory(id), self.kept_directory(name));
+        self.link_layer(id, &self.kept_directory(name))
+    }
+
+    fn link_layer(&self, id: &str, kept: &Path) -> io::Result<()> {
+        let directory = self.directory(id);
         DirBuilder::new().recursive(true).mode(0o700).create(directory.path())?;
         for part in [UPPER_DIR, PRIVATE_MOUNTS_DIR] {
             fs::create_dir_all(kept.join(part))?;
@@ -35,13 +39,28 @@ impl Runtime {
     /// Starts a container with the kept layer `name` and the mounts of `spec`, but runs no command. Its purpose is
     /// [`Container::copy`]. The caller removes the container, also after an error.
     pub fn start_idle(&self, spec: ContainerSpec, name: &str) -> Result<Container, StartError> {
-        self.use_kept_layer(&spec.id, name)
-            .and_then(|()| File::create(self.directory(&spec.id).join(IDLE_MARKER)))
-            .map_err(|source| StartError::Prepare {
-                id: spec.id.clone(),
-                step: "its writable layer",
-                source,
-            })?;
+        let linked = self.use_kept_layer(&spec.id, name);
+        self.start_linked(spec, linked)
+    }
+
+    /// Like [`Self::start_idle`], with the files of the exited container `exited`.
+    pub fn start_idle_on(&self, spec: ContainerSpec, exited: &str) -> Result<Container, StartError> {
+        let link = || {
+            if !self.has_intact_layer(exited)? {
+                return Err(io::Error::other("it was deleted when the container ended"));
+            }
+            // The shim may still have the layer mounted.
+            self.kill_container(exited).map_err(io::Error::other)?;
+            self.link_layer(&spec.id, self.directory(exited).path())
+        };
+        let linked = link();
+        self.start_linked(spec, linked)
+    }
+
+    fn start_linked(&self, spec: ContainerSpec, linked: io::Result<()>) -> Result<Container, StartError> {
+        linked.and_then(|()| File::create(self.directory(&spec.id).join(IDLE_MARKER))).map_err(|source| {
+            StartError::Prepare { id: spec.id.clone(), step: "its writable layer", source }
+        })?;
         self.restart(spec)
     }
 

@@ -56,7 +56,7 @@ impl Runtime {
         Ok(true)
     }
 
-    fn has_intact_layer(&self, id: &str) -> io::Result<bool> {
+    pub(super) fn has_intact_layer(&self, id: &str) -> io::Result<bool> {
         let directory = self.directory(id);
         Ok(directory.join(UPPER_DIR).exists()
             && (directory.join(SYNCED_MARKER).exists() || self.started_in_this_boot(id))

@@ -51,7 +51,7 @@ use crate::fd_passing::{open_socket, with_socket_address};
 use crate::spec::{CopySpec, ExecSpec, WindowSize};
 
 /// The protocol version, which is incremented with each addition.
-pub const VERSION: u32 = 5;
+pub const VERSION: u32 = 6;
 
 const SOCKET_NAME: &str = "control";
 /// The listen backlog. The shim accepts a client within microseconds.
@@ -88,6 +88,9 @@ pub struct RelayPorts {
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct AttachRequest {
     pub stdin: bool,
+    /// Whether the container's writes wait for this client, so that no output is dropped. Since version 6.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lossless: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -28,6 +28,8 @@ const CHUNK_BYTES: usize = 32 << 10;
 const MAX_DRAIN_CHUNKS: usize = 64;
 /// The delay until log readers see a line without a newline, and the minimum interval between its updates.
 const PREVIEW_DELAY: Duration = Duration::from_secs(1);
+/// How often a client's backlog is checked. `poll` cannot wait for a pipe to fall below a level.
+const BACKLOG_INTERVAL: Duration = Duration::from_millis(2);
 /// These notices go to the container's log, where they explain the gap in its output.
 const FROZEN_NOTICE: &str = "swarm: this task is frozen: its lease was not renewed by a quorum of managers. Without the \
      lease (time-limited permission) it must not write to its storage, which a replacement task may \
@@ -173,10 +175,12 @@ impl EventLoop {
 
     fn wait(&self) -> io::Result<Vec<EventSource>> {
         let ContainerOutput { stdout, stderr, .. } = &self.output;
+        let is_held = self.sessions.holds_output();
+        let [stdout, stderr] = [stdout, stderr].map(|pipe| pipe.as_ref().filter(|_| !is_held));
         let fixed_sources = [
             (EventSource::Signals, Some(self.signals.as_fd())),
-            (EventSource::ContainerOutput(Stream::Stdout), stdout.as_ref().map(AsFd::as_fd)),
-            (EventSource::ContainerOutput(Stream::Stderr), stderr.as_ref().map(AsFd::as_fd)),
+            (EventSource::ContainerOutput(Stream::Stdout), stdout.map(AsFd::as_fd)),
+            (EventSource::ContainerOutput(Stream::Stderr), stderr.map(AsFd::as_fd)),
             (EventSource::Listener, self.sessions.listener()),
         ];
         let fixed_sources = fixed_sources.into_iter().filter_map(|(source, file)| Some((source, file?)));
@@ -189,6 +193,7 @@ impl EventLoop {
             .map(|(source, file)| (source, PollFd::from_borrowed_fd(file, PollFlags::IN)))
             .unzip();
         let left = self.output.next_preview_at.map(|at| at.saturating_duration_since(Instant::now()));
+        let left = if is_held { Some(BACKLOG_INTERVAL) } else { left };
         match poll(&mut files, left.and_then(|left| Timespec::try_from(left).ok()).as_ref()) {
             Ok(_) | Err(Errno::INTR) => {}
             Err(error) => return Err(error.into()),

@@ -171,6 +171,13 @@ impl Sessions {
         }
     }
 
+    /// Whether the container's output must stay unread until a client has caught up.
+    pub fn holds_output(&self) -> bool {
+        let holds = |session: &Session| matches!(session, Session::Attached(it) if it.holds_output());
+        self.context.early_output.as_ref().is_some_and(OutputPipes::awaits_first_client)
+            || self.sessions.iter().any(holds)
+    }
+
     pub fn copy_output(&mut self, stream: Stream, bytes: &[u8]) {
         if let Some(early_output) = &mut self.context.early_output {
             early_output.forward_output(stream, bytes);

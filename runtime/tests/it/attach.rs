@@ -87,3 +87,19 @@ fn a_slow_client_blocks_nothing_and_is_notified_of_skipped_output() {
     assert_eq!(host.read_log("slow", Stream::Stdout).lines().count(), 500_001);
     host.runtime.remove("slow").unwrap();
 }
+
+#[test]
+fn a_lossless_client_gets_all_output_however_late_it_reads() {
+    let host = Host::new();
+    let mut spec = host.shell("lossless", "seq 500000; exit 2");
+    spec.stdin = true;
+    let container = host.start(spec);
+    host.wait_for_line("lossless", "20000");
+    let mut client = SessionClient::new(container.attach_lossless(true).unwrap());
+    // Without backpressure, the container would overflow the client's pipe meanwhile.
+    std::thread::sleep(std::time::Duration::from_secs(1));
+    assert_eq!(client.wait_exit(), (2, None));
+    assert_eq!(client.stdout.lines().count(), 500_000);
+    assert!(!client.events.contains(&SessionEvent::OutputSkipped));
+    host.runtime.remove("lossless").unwrap();
+}

@@ -29,7 +29,7 @@ pub struct ComposeArgs {
 
 #[derive(Debug, Default, Args)]
 pub struct ComposeGlobalArgs {
-    /// Only show what up, create or scale would change; other commands that change something fail
+    /// Only show what the command would change; a command that cannot show that fails
     #[arg(long, global = true)]
     pub dry_run: bool,
     /// With quiet, up and down show no progress; the other values have no effect

@@ -18,17 +18,15 @@ mod watch;
 
 use std::process::ExitCode;
 
-use crate::cli::{ComposeArgs, ComposeCommand, ComposeVersionArgs};
+use crate::cli::{ComposeArgs, ComposeCommand, ComposeVersionArgs, ProjectArgs};
 use crate::client::Client;
 use crate::compose_mode::COMPOSE_VERSION;
+use crate::containers::is_one_off;
 use crate::failure::{Failure, Result};
 
 pub async fn run(client: &Client, ComposeArgs { project, global, command }: ComposeArgs) -> Result<ExitCode> {
     if global.dry_run && !only_reads(&command) {
-        return Err(Failure::usage(
-            "--dry-run is supported only for up, create and scale; nothing was changed",
-        )
-        .hint("swarmctl compose ps --all lists the containers that other commands change"));
+        return dry_run(client, &project, &command).await.map(|()| ExitCode::SUCCESS);
     }
     match command {
         ComposeCommand::Ps(args) => ps::run(client, &project, args).await?,
@@ -83,6 +81,31 @@ pub async fn run(client: &Client, ComposeArgs { project, global, command }: Comp
         | ComposeCommand::Version(_) => unreachable!("the command is an alias, or needs no cluster"),
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Lists the containers that a command would act on.
+async fn dry_run(client: &Client, project: &ProjectArgs, command: &ComposeCommand) -> Result<()> {
+    let (verb, services) = match command {
+        ComposeCommand::Down(args) if args.volumes => ("remove, with its volumes,", &args.services),
+        ComposeCommand::Down(args) => ("remove", &args.services),
+        ComposeCommand::Stop(args) => ("stop", &args.target.services),
+        ComposeCommand::Start(args) => ("start", &args.services),
+        ComposeCommand::Restart(args) => ("restart", &args.services),
+        ComposeCommand::Kill { kill, .. } => ("signal", &kill.target.services),
+        ComposeCommand::Pause { services } => ("pause", services),
+        ComposeCommand::Unpause { services } => ("resume", services),
+        _ => return Err(Failure::usage("this command does not support --dry-run; nothing was changed")),
+    };
+    let mut selection = project.clone();
+    if let ComposeCommand::Down(args) = command {
+        selection.clone_from(&args.project);
+        selection.inherit(project.clone());
+    }
+    let deployed = deployed::DeployedServices::find(client, &selection, services).await?;
+    for container in deployed.containers().iter().filter(|it| !is_one_off(it.service)) {
+        eprintln!("dry run: would {verb} {} ({})", container.name(), container.status.name());
+    }
+    Ok(())
 }
 
 fn only_reads(command: &ComposeCommand) -> bool {

@@ -157,18 +157,22 @@ impl Startup {
             return Err(Failure::failed(format!("another command stopped {name}")));
         }
         let containers = state.containers_of(service);
+        let is_old = |it: &Container<'_>| it.task.is_some_and(|task| is_outdated(service, task));
+        let is_current =
+            |task: &&v1::Task| containers.iter().any(|it| it.task.is_some_and(|it| it.id == task.id));
+        let has_old = state.tasks_of(service).filter(|task| !is_current(task)).any(is_up);
+        let holds_update = |it: &&Container<'_>| {
+            it.health() == v1::HealthState::Unhealthy
+                && !is_old(it)
+                && (has_old || containers.iter().any(is_old))
+        };
+        if let Some(unhealthy) = containers.iter().find(holds_update) {
+            return Err(container_failure(unhealthy, "is unhealthy, so the old containers keep running"));
+        }
         for container in &containers {
             if !has_started(state, container)? {
                 return Ok(Some(format!("{} to start", container.name())));
             }
-        }
-        let is_current =
-            |task: &&v1::Task| containers.iter().any(|it| it.task.is_some_and(|it| it.id == task.id));
-        let has_old = state.tasks_of(service).filter(|task| !is_current(task)).any(is_up);
-        if let Some(unhealthy) =
-            containers.iter().find(|it| has_old && it.health() == v1::HealthState::Unhealthy)
-        {
-            return Err(container_failure(unhealthy, "is unhealthy, so the old container keeps running"));
         }
         let has_surplus = containers.len() > super::replica_count(service) as usize;
         Ok((has_old || has_surplus).then(|| format!("the old containers of {name} to stop")))

@@ -5,14 +5,14 @@
 use std::collections::BTreeSet;
 
 use swarm_compose::cluster::Stack;
-use swarm_model::TaskSpec;
+use swarm_model::{SystemFields, TaskSpec};
 use swarm_proto::v1;
 use tonic::Code;
 
 use crate::cli::UpOptions;
 use crate::client::Client;
-use crate::containers::{Container, ProjectState};
-use crate::failure::Result;
+use crate::containers::{Container, ProjectState, replica_count};
+use crate::failure::{Failure, Result};
 
 /// Applies `--no-recreate` and `--no-start`, and keeps the tasks of scaled services. Returns whether `request` changed.
 pub async fn adjust(
@@ -40,6 +40,9 @@ pub async fn adjust(
             _ => {}
         }
     }
+    if options.no_recreate {
+        reject_outdated_replicas(client, &state, stack, request, &kept).await?;
+    }
     let mut replaced = BTreeSet::new();
     if !options.no_recreate && (options.no_start || kept != planned.services) {
         let unscaled = |spec: &v1::ServiceSpec| v1::ServiceSpec {
@@ -57,7 +60,14 @@ pub async fn adjust(
             let is_scheduled = service.spec.as_ref().is_some_and(|it| it.schedule.is_some() && !it.stopped);
             service.asleep || is_scheduled || state.containers_of(service).iter().any(Container::is_up)
         };
-        let keeps_running = !is_replaced && state.service(&new.name).is_some_and(is_up);
+        let is_recreated = |name: &str| {
+            replaced.contains(name)
+                && state.service(name).and_then(|it| it.spec.as_ref()).is_some_and(|it| !it.stopped)
+        };
+        let follows_dependency =
+            new.labels.restarts_with().is_some_and(|names| names.split(',').any(is_recreated));
+        let keeps_running =
+            !is_replaced && !follows_dependency && state.service(&new.name).is_some_and(is_up);
         let spec = if is_replaced { new.clone() } else { kept };
         v1::ServiceSpec { stopped: options.no_start && !keeps_running, ..spec }
     };
@@ -65,6 +75,47 @@ pub async fn adjust(
     let has_changed = services != planned.services;
     request.spec = Some(v1::StackSpec { services, ..planned });
     Ok(has_changed)
+}
+
+/// Fails if `--no-recreate` would add replicas to a service that the files have changed. In Compose, the new replicas have
+/// the new definition, and scripts use that to deploy it. Here, all replicas of a service have the same one.
+async fn reject_outdated_replicas(
+    client: &Client,
+    state: &ProjectState,
+    stack: &Stack,
+    request: &v1::DeployStackRequest,
+    kept: &[v1::ServiceSpec],
+) -> Result<()> {
+    let (mut probe, mut growing) = (request.clone(), Vec::new());
+    for (spec, kept) in probe.spec.iter_mut().flat_map(|it| &mut it.services).zip(kept) {
+        let Some((service, old)) = state.service(&spec.name).and_then(|it| Some((it, it.spec.as_ref()?)))
+        else {
+            continue;
+        };
+        let count = replica_count(&v1::Service { spec: Some(spec.clone()), ..v1::Service::default() });
+        if count > replica_count(service) {
+            growing.push(spec.name.clone());
+            stack
+                .tasks_at_other_count
+                .get(&spec.name)
+                .into_iter()
+                .for_each(|it| keep_count_defaults(spec, old, it));
+        } else {
+            spec.clone_from(kept);
+        }
+        (spec.mode, spec.stopped) = (old.mode, old.stopped);
+    }
+    if growing.is_empty() {
+        return Ok(());
+    }
+    let replaced = replaced_services(client, probe, &[]).await?;
+    match growing.iter().find(|name| replaced.contains(*name)) {
+        Some(name) => Err(Failure::failed(format!(
+            "cannot add replicas to {name} with --no-recreate, because its definition has changed"
+        ))
+        .hint("omit --no-recreate; the replicas are then replaced one at a time")),
+        None => Ok(()),
+    }
 }
 
 /// Returns the services whose tasks `probe` would start or replace. If the managers reject the probe, e.g. because a

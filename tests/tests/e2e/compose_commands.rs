@@ -32,7 +32,7 @@ services:
   web: {build: source, image: 'built:1', init: true, command: [sleep, '600']}
   db: {image: 'busybox:1', init: true, command: [sleep, '600'], volumes: [/data]}
   side: {image: 'busybox:1', init: true, network_mode: 'service:db'}
-  job: {image: 'busybox:1', command: [sh, -c, 'exit 3'], restart: 'no', profiles: [job]}
+  job: {image: 'busybox:1', command: [sh, -c, 'echo done >/report; exit 3'], restart: 'no', profiles: [job]}
 ";
 
 #[test]
@@ -99,6 +99,8 @@ fn keep_tasks_images_and_data(cluster: &Cluster) {
     ok("scale web=1");
     assert_eq!(cluster.wait_running("shop_web", 1)[0].id, first);
 
+    cluster.write("compose.yaml", PROJECT.replace("'built:1',", "'built:1', environment: [A=b],"));
+    compose("up --no-recreate --scale web=2 web").assert_exit(1, "definition has changed");
     cluster.write("source/file", "changed");
     compose("up web").assert_exit(0, "built without --build-arg X");
 
@@ -123,6 +125,10 @@ fn keep_tasks_images_and_data(cluster: &Cluster) {
         swarm_tests::e2e::ensure(services("exited") == "job", services("exited"))
     });
     compose("wait job").assert_code(3);
+    let copied = cluster.path("copied");
+    ok(&format!("cp job:/report '{copied}'"));
+    assert_eq!(std::fs::read_to_string(copied).unwrap(), "done\n");
+    assert_eq!(ok("run -T web busybox seq 500000").lines().count(), 500_000);
     ok("run -d web");
     assert_eq!(cluster.ctl_ok("service ls -q --filter name=shop-web-run").lines().count(), 1);
 }

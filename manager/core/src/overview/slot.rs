@@ -25,6 +25,8 @@ const HEALTHY_RUN_TIME: Duration = Duration::from_secs(10 * 60);
 /// After repeated failures, a task must run at least this long before it counts as stable.
 const MIN_STABLE_TIME: Duration = Duration::from_secs(10);
 
+const COMPOSE_ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum SlotCause {
     OutOfMemory {
@@ -261,6 +263,12 @@ impl<'a> SlotAssessor<'a> {
             self.status_reasons.get(&task.slot),
             Some(StatusReason::RestartsExhausted { .. } | StatusReason::Exited { .. })
         );
+        // The command that started a one-off container has returned its exit code.
+        if self.service.spec.task.container.labels.get(COMPOSE_ONE_OFF_LABEL).is_some_and(|it| it == "True")
+            && self.service.spec.task.restart.condition == RestartCondition::None
+        {
+            return (SlotState::Completed, None);
+        }
         match self.last_failure(tasks, task.revision) {
             Some(finding) => (SlotState::Failing, Some(SlotFinding { restarts_exhausted, ..finding })),
             None if outcome.state == TaskState::Complete && self.has_exited_server() => {

@@ -1,11 +1,13 @@
 //! An attach session: a client that receives the main command's output and may write to its stdin.
 //!
-//! A slow client never blocks the container. Output that it reads too slowly is dropped, and the client is notified.
+//! Output that a client reads too slowly is dropped, and the client is notified. Only a lossless client blocks the
+//! container instead.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
+use std::time::{Duration, Instant};
 
-use rustix::io::{Errno, ioctl_fionbio};
+use rustix::io::{Errno, ioctl_fionbio, ioctl_fionread};
 use rustix::pipe::{PipeFlags, fcntl_setpipe_size, pipe_with};
 use rustix::process::{PidfdFlags, pidfd_open};
 
@@ -18,11 +20,17 @@ use crate::sys;
 
 /// The amount of output that is buffered for a client. This is the kernel's default maximum pipe size.
 const PIPE_SIZE_BYTES: usize = 1 << 20;
+/// The backlog at which a container waits for a lossless client. The rest of the pipe takes the output that the container
+/// has not passed on when it exits.
+const MAX_BACKLOG_BYTES: u64 = 256 << 10;
+/// How long after its start a container with a backlog waits for its first client, which may be lossless.
+const FIRST_CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub struct AttachSession {
     pub client: Client,
     pipes: OutputPipes,
+    is_lossless: bool,
 }
 
 #[derive(Debug)]
@@ -32,6 +40,7 @@ pub struct OutputPipes {
     stderr: Option<OutputPipe>,
     /// Whether output was dropped since the client was last notified.
     output_skipped: bool,
+    opened_at: Instant,
 }
 
 #[derive(Debug)]
@@ -70,7 +79,11 @@ impl AttachSession {
         if std::mem::take(&mut pipes.output_skipped) {
             client.send(&ControlResponse::OutputSkipped);
         }
-        Ok(Self { client, pipes })
+        Ok(Self { client, pipes, is_lossless: request.lossless })
+    }
+
+    pub fn holds_output(&self) -> bool {
+        self.is_lossless && self.pipes.has_backlog()
     }
 
     /// Handles one request. Returns `None` if the client has disconnected or detached.
@@ -119,7 +132,17 @@ impl AttachSession {
 impl OutputPipes {
     pub fn open(terminal: bool) -> io::Result<Self> {
         let stderr = if terminal { None } else { Some(OutputPipe::open()?) };
-        Ok(Self { stdout: OutputPipe::open()?, stderr, output_skipped: false })
+        Ok(Self { stdout: OutputPipe::open()?, stderr, output_skipped: false, opened_at: Instant::now() })
+    }
+
+    /// Whether a container without a terminal waits until its first client takes these pipes.
+    pub fn awaits_first_client(&self) -> bool {
+        self.stderr.is_some() && self.opened_at.elapsed() < FIRST_CLIENT_TIMEOUT && self.has_backlog()
+    }
+
+    fn has_backlog(&self) -> bool {
+        let mut pipes = [&self.stdout].into_iter().chain(&self.stderr);
+        pipes.any(|it| ioctl_fionread(&it.pipe).is_ok_and(|bytes| bytes >= MAX_BACKLOG_BYTES))
     }
 
     pub fn forward_output(&mut self, stream: Stream, bytes: &[u8]) {

@@ -170,8 +170,11 @@ pub async fn running_tasks(
     tasks.dedup_by_key(|task| task.slot);
     if tasks.is_empty() {
         let slot = index.map(|slot| format!(" for replica {slot}")).unwrap_or_default();
-        return Err(Failure::failed(format!("service {service} has no running task{slot}"))
-            .hint("swarmctl compose ps --all"));
+        let message = match deployed.is_exact {
+            true => format!("service {service:?} is not running{slot}"),
+            false => format!("service {service} has no running task{slot}"),
+        };
+        return Err(Failure::failed(message).hint("swarmctl compose ps --all"));
     }
     Ok(tasks)
 }

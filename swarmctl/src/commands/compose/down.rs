@@ -30,11 +30,12 @@ pub async fn run(client: &Client, mut args: DownArgs) -> Result<()> {
         let (gone, kept): (Vec<_>, Vec<_>) = one_offs.into_iter().partition(is_removed);
         remove_services(client, &Vec::from_iter(gone.iter().map(|it| it.name().to_owned())), &args.wait)
             .await?;
-        // A one-off container that stays also keeps the volumes that it mounts.
+        // A one-off container that stays, or another project, keeps the volumes that it mounts.
+        let has_other_user = |volume: &v1::Volume| volume.services.iter().any(|name| !removed.contains(name));
         let is_blocked = args.volumes
             && args.project.mode.is_exact()
             && args.project.preview.is_none()
-            && !kept.is_empty();
+            && (!kept.is_empty() || removal::volumes_of(client, stack).await?.iter().any(has_other_user));
         let volumes = if is_blocked {
             deletable_volumes(client, &deployed, &removed, &args).await?
         } else {

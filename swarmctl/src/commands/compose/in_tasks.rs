@@ -14,7 +14,7 @@ use crate::cli::{
 use crate::client::Client;
 use crate::commands::exec::{self, stats};
 use crate::commands::{cp, for_each_name, node};
-use crate::containers::Container;
+use crate::containers::{Container, is_one_off};
 use crate::failure::{Failure, Result};
 use crate::output::Format;
 use crate::{published_ports, services};
@@ -77,11 +77,11 @@ pub async fn copy(client: &Client, project: &ProjectArgs, args: ComposeCopyArgs)
     };
     match (cp::split_task_path(&source), cp::split_task_path(&target)) {
         (Some((service, path)), None) => {
-            let task = running_tasks(client, project, service, args.index).await?.remove(0);
+            let task = tasks_with_files(client, project, service, args.index).await?.remove(0);
             copy(&format!("{}:{path}", task.id), &target).await
         }
         (None, Some((service, path))) => {
-            let tasks = running_tasks(client, project, service, args.index).await?;
+            let tasks = tasks_with_files(client, project, service, args.index).await?;
             if source == "-" && tasks.len() > 1 {
                 return Err(Failure::usage(format!("cannot copy stdin to several replicas of {service}"))
                     .hint("select one replica with --index N"));
@@ -94,6 +94,27 @@ pub async fn copy(client: &Client, project: &ProjectArgs, args: ComposeCopyArgs)
                 .hint("swarmctl compose cp web:/etc/hosts ./hosts"))
         }
     }
+}
+
+/// Returns the running tasks or, if there are none, the last tasks of the containers that have exited.
+async fn tasks_with_files(
+    client: &Client,
+    project: &ProjectArgs,
+    service: &str,
+    index: Option<u32>,
+) -> Result<Vec<v1::Task>> {
+    let failure = match running_tasks(client, project, service, index).await {
+        Ok(tasks) => return Ok(tasks),
+        Err(failure) => failure,
+    };
+    let deployed = DeployedServices::find_in_cluster(client, project, &[service.to_owned()]).await?;
+    let mut exited = deployed.containers();
+    exited.retain(|it| it.exit_code().is_some() && index.is_none_or(|slot| slot == it.slot));
+    if exited.iter().any(|it| !is_one_off(it.service)) {
+        exited.retain(|it| !is_one_off(it.service));
+    }
+    let tasks: Vec<_> = exited.iter().filter_map(|it| it.task).cloned().collect();
+    if tasks.is_empty() { Err(failure) } else { Ok(tasks) }
 }
 
 pub async fn top(client: &Client, project: &ProjectArgs, services: &[String]) -> Result<()> {

@@ -89,6 +89,23 @@ fn nothing_is_wrong_with_a_new_cluster_and_a_service_that_starts() {
 }
 
 #[test]
+fn a_failed_one_off_container_of_compose_is_no_problem() {
+    for is_one_off in [true, false] {
+        let mut world = TestWorld::with_agents(2, 1, 1);
+        let mut spec = specs::service("migrate", 1);
+        spec.task.restart.condition = swarm_model::RestartCondition::None;
+        spec.task
+            .container
+            .labels
+            .extend(is_one_off.then(|| ("com.docker.compose.oneoff".to_owned(), "True".to_owned())));
+        world.run_service(&spec, 1);
+        world.exit_first_task("migrate", 4);
+        world.run_for(Duration::from_secs(60));
+        assert_eq!(overview(&mut world).problems.is_empty(), is_one_off);
+    }
+}
+
+#[test]
 fn oom_kill_suggests_more_memory_or_a_rollback() {
     let mut world = TestWorld::with_agents(2, 1, 3);
     let mut spec = slow_restarting("web", 2);

@@ -1,4 +1,4 @@
-//! Idle containers, which give `cp` the files and mounts of a standalone container that is not running.
+//! Idle containers, which give `cp` the files and mounts of a container that is not running.
 //!
 //! An idle container runs no program of the image. It and the real container never use the writable layer together.
 
@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use swarm_errors::chain;
-use swarm_model::{Assignment, ServiceId};
+use swarm_model::{Assignment, SINGLE_REPLICA_SLOT, ServiceId};
 use swarm_network::loopback_only_netns;
 use swarm_runtime::{Container, ContainerSpec, Mount, Network};
 use tokio::sync::{Mutex, OwnedMutexGuard};
@@ -25,16 +25,16 @@ pub(super) const NAME_PREFIX: &str = "files-";
 /// How long a start or a copy waits for an earlier copy.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// One lock for each kept layer. It is held while an idle container exists, and while the real container starts.
+/// One lock for the kept layer of each slot. It is held while an idle container exists, and while the real container starts.
 #[derive(Default)]
-pub(super) struct LayerLocks(parking_lot::Mutex<HashMap<ServiceId, Weak<Mutex<()>>>>);
+pub(super) struct LayerLocks(parking_lot::Mutex<HashMap<(ServiceId, u32), Weak<Mutex<()>>>>);
 
 impl LayerLocks {
-    fn get(&self, service: ServiceId) -> Arc<Mutex<()>> {
-        let mut locks = self.0.lock();
+    fn get(&self, assignment: &Assignment) -> Arc<Mutex<()>> {
+        let (mut locks, slot) = (self.0.lock(), (assignment.service, assignment.slot));
         locks.retain(|_, lock| lock.strong_count() > 0);
-        let lock = locks.get(&service).and_then(Weak::upgrade).unwrap_or_default();
-        locks.insert(service, Arc::downgrade(&lock));
+        let lock = locks.get(&slot).and_then(Weak::upgrade).unwrap_or_default();
+        locks.insert(slot, Arc::downgrade(&lock));
         lock
     }
 }
@@ -44,15 +44,16 @@ pub(super) async fn lock_for_start(
     containers: &Containers,
     assignment: &Assignment,
 ) -> Option<OwnedMutexGuard<()>> {
-    if !assignment.keeps_container_files() {
+    if !assignment.keeps_container_files() && !assignment.keeps_files {
         return None;
     }
-    let mut locking = std::pin::pin!(containers.layer_locks.get(assignment.service).lock_owned());
+    let mut locking = std::pin::pin!(containers.layer_locks.get(assignment).lock_owned());
     loop {
         if let Ok(guard) = timeout(LOCK_TIMEOUT, &mut locking).await {
             return Some(guard);
         }
-        let (runtime, name) = (Arc::clone(&containers.node.runtime), idle_name(assignment.service));
+        let (runtime, name) =
+            (Arc::clone(&containers.node.runtime), idle_name(assignment.service, assignment.slot));
         let _ = spawn_blocking(move || runtime.kill_container(&name)).await;
     }
 }
@@ -64,18 +65,19 @@ pub async fn open(containers: Arc<Containers>, assignment: Arc<Assignment>) -> R
     }
     let image = node.images.ensure_ready(&assignment.spec.container.image, |_| {}).await;
     let image = image.map_err(|error| error.to_string())?;
-    let lock = timeout(LOCK_TIMEOUT, containers.layer_locks.get(service).lock_owned()).await;
+    let lock = timeout(LOCK_TIMEOUT, containers.layer_locks.get(&assignment).lock_owned()).await;
     let lock = lock.map_err(|_| "timed out waiting for another copy from or to this container")?;
     if node.tasks.count(|local| local.layer_owner == Some(service) && local.container.is_some()) > 0 {
         return Err("the container has just started; try again".to_owned());
     }
+    let name = idle_name(service, assignment.slot);
     let started = spawn_blocking(move || start(&containers, &assignment, &image)).await;
     let dropped = CancellationToken::new();
     let _removal = dropped.clone().drop_guard();
     tokio::spawn(async move {
         dropped.cancelled().await;
         // If this fails, the next copy or the removal of the layer tries again.
-        let _ = spawn_blocking(move || node.runtime.remove(&idle_name(service))).await;
+        let _ = spawn_blocking(move || node.runtime.remove(&name)).await;
         drop(lock);
     });
     Ok(IdleContainer { container: Arc::new(started.map_err(|error| error.to_string())??), _removal })
@@ -93,7 +95,7 @@ fn start(containers: &Containers, assignment: &Assignment, image: &ReadyImage) -
         Mount::Tmpfs { .. } | Mount::Layers { .. } => false,
     };
     let spec = ContainerSpec {
-        id: idle_name(assignment.service),
+        id: idle_name(assignment.service, assignment.slot),
         network: Network::Netns(loopback_only_netns().map_err(|error| chain(&error))?),
         mounts: real.mounts.into_iter().filter(outlives_container).collect(),
         layers: real.layers,
@@ -107,16 +109,20 @@ fn start(containers: &Containers, assignment: &Assignment, image: &ReadyImage) -
         ..ContainerSpec::default()
     };
     runtime.remove(&spec.id).map_err(|error| chain(&error))?;
-    runtime.start_idle(spec, &assignment.service.to_string()).map_err(|error| chain(&error))
+    let started = match assignment.keeps_container_files() {
+        true => runtime.start_idle(spec, &assignment.service.to_string()),
+        false => runtime.start_idle_on(spec, &assignment.task.to_string()),
+    };
+    started.map_err(|error| chain(&error))
 }
 
 /// Deletes a service's kept layer, and aborts a copy that uses it. Blocks.
 pub(super) fn remove_layer(node: &LocalNode, service: ServiceId) -> Result<(), String> {
-    node.runtime.remove(&idle_name(service)).map_err(|error| chain(&error))?;
+    node.runtime.remove(&idle_name(service, SINGLE_REPLICA_SLOT)).map_err(|error| chain(&error))?;
     let removed = node.runtime.remove_kept_layer(&service.to_string());
     removed.map_err(|error| format!("cannot remove the container's files: {error}"))
 }
 
-fn idle_name(service: ServiceId) -> String {
-    format!("{NAME_PREFIX}{service}")
+fn idle_name(service: ServiceId, slot: u32) -> String {
+    format!("{NAME_PREFIX}{service}-{slot}")
 }
