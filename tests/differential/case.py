@@ -77,7 +77,7 @@ def file_text(content):
 
 
 def subcommand(step):
-    words = shlex.split(step.get("command", "edit"))
+    words = [word for word in shlex.split(step.get("command", "edit")) if word != "--dry-run"]
     return words[2] if words[0] == "--profile" else words[0]
 
 
