@@ -4,7 +4,7 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from .case import has_anonymous_volume, subcommand
+from .case import has_anonymous_volume, replica_count, subcommand
 from .comparison import Difference
 
 MAX_DECLARATIONS = 8
@@ -29,6 +29,10 @@ def _names_of(name, service):
     return {name, service.get("hostname"), service.get("container_name"), *aliases}
 
 
+def _is_one_off(container):
+    return "-run-" in container or container.startswith("PROJECT-once")
+
+
 def _resolves_to_virtual_address(difference):
     """Docker has one address for each running container. A service's names resolve here while the service exists."""
     if difference.field != "names" or difference.ours != "one":
@@ -36,7 +40,7 @@ def _resolves_to_virtual_address(difference):
     if difference.docker == "several":
         return True
     name, containers = difference.path[3], difference.docker_answer["containers"]
-    running = {it["service"] for key, it in containers.items() if it["state"] == "running" and "-run-" not in key}
+    running = {it["service"] for key, it in containers.items() if it["state"] == "running" and not _is_one_off(key)}
     if name.startswith("PROJECT-once"):
         return containers.get(name, {}).get("state") == "exited"
     for owner, service in difference.case.service_versions():
@@ -111,6 +115,16 @@ def _refused_to_drop_anonymous_volume(difference):
     )
 
 
+def _changed_storage_of_anonymous_volume(difference):
+    """Only a service with one replica keeps its anonymous volumes in the stack, so its container gets other mounts."""
+    counts = {replica_count(it) for name, it in difference.case.service_versions() if name == difference.service}
+    steps = difference.case.steps[: difference.index + 1]
+    is_scaled = len(counts) > 1 or any(f" {difference.service}=" in step.get("command", "") for step in steps)
+    is_replaced = difference.field == "files_since_step" and difference.ours == str(difference.index + 1)
+    has_volume = difference.service in difference.case.services_where(has_anonymous_volume)
+    return (is_replaced and is_scaled and has_volume) or _refused_to_drop_anonymous_volume(difference)
+
+
 DECLARATIONS = [
     Declaration(
         "virtual IP",
@@ -152,8 +166,8 @@ DECLARATIONS = [
     ),
     Declaration(
         "replica count with anonymous volumes",
-        "A change of the replica count is refused if it would discard the data of an anonymous volume.",
-        _refused_to_drop_anonymous_volume,
+        "Scaling from or to one replica replaces a container with an anonymous volume, or is refused if it has data.",
+        _changed_storage_of_anonymous_volume,
         ends_case=True,
     ),
 ]

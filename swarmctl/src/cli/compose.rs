@@ -326,7 +326,7 @@ fn use_service_help(argument: clap::Arg) -> clap::Arg {
 
 impl ProjectArgs {
     /// Adds the options that were given before the subcommand.
-    pub(super) fn inherit(&mut self, outer: Self) {
+    pub fn inherit(&mut self, outer: Self) {
         self.file.splice(..0, outer.file);
         self.env_file.splice(..0, outer.env_file);
         self.profile.splice(..0, outer.profile);

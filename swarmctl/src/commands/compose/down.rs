@@ -77,6 +77,17 @@ fn services_to_remove(deployed: &DeployedServices, args: &DownArgs) -> Result<Ve
     };
     let mut names: BTreeSet<_> =
         deployed.state.services.iter().filter(is_removed).map(|it| it.name().to_owned()).collect();
+    // Compose also removes the dependencies of a named service that depend on another named service.
+    while let Some(files) = &deployed.files
+        && let Some(between) = deployed.state.services.iter().find(|service| {
+            let mut dependencies = service.spec.iter().flat_map(|spec| &spec.depends_on);
+            files.entries("services").any(|(name, _)| name == deployed.state.short_name(service))
+                && !names.contains(service.name())
+                && dependencies.any(|it| names.contains(&it.service))
+        })
+    {
+        names.insert(between.name().to_owned());
+    }
     // After `-p` without `-f`, the files in this directory may belong to another project.
     let has_own_files = args.project.project_name.is_none() || !args.project.file.is_empty();
     if args.remove_orphans
