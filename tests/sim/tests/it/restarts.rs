@@ -74,8 +74,8 @@ fn scaling_down_replicas_with_an_identity_removes_exited_ones_and_then_the_highe
     world.run_for(Duration::from_secs(30));
     assert_eq!(scale(&mut world, 3), [1, 2, 3].into());
 
-    let first = task(&mut world, 1).id;
-    world.exit_task(first, 1);
+    let first = task(&mut world, 1);
+    world.agent_of(&first).exit_task(first.id, 1);
     world.run_for(Duration::from_secs(10));
     assert_eq!(scale(&mut world, 2), [2, 3].into());
 }
