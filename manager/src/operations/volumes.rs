@@ -111,9 +111,8 @@ impl Operations {
         }
         let mut rules = self.query(&Principal::Manager, rules).await?;
         rules.hold = hold_id;
-        let (stream_id, manager) = (call.stream_id, call.manager);
-        let call =
-            TaskStreamCall { stream_id, task, manager, is_read_only: false, source, rules: Some(rules) };
+        let (stream_id, manager, rules) = (call.stream_id, call.manager, Some(rules));
+        let call = TaskStreamCall { stream_id, task, manager, is_read_only: false, source, rules };
         let call = ManagerMessage::OpenTaskStream(call);
         let hostname = &node.engine.hostname;
         if self.engine.send_to_node(node.id, call).await {

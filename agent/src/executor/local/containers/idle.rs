@@ -25,9 +25,11 @@ pub(super) const NAME_PREFIX: &str = "files-";
 /// How long a start or a copy waits for an earlier copy.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
+type ServiceSlot = (ServiceId, u32);
+
 /// One lock for the kept layer of each slot. It is held while an idle container exists, and while the real container starts.
 #[derive(Default)]
-pub(super) struct LayerLocks(parking_lot::Mutex<HashMap<(ServiceId, u32), Weak<Mutex<()>>>>);
+pub(super) struct LayerLocks(parking_lot::Mutex<HashMap<ServiceSlot, Weak<Mutex<()>>>>);
 
 impl LayerLocks {
     fn get(&self, assignment: &Assignment) -> Arc<Mutex<()>> {
