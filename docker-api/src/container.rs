@@ -8,11 +8,9 @@ use std::sync::{Arc, LazyLock};
 use swarm_model::Stack;
 use swarm_proto::v1;
 
-use crate::catalog::Catalog;
 use crate::cluster::{Cluster, FullTask};
 use crate::error::{Error, Result, none_if_not_found};
 use crate::standalone::{is_auto_removed, is_standalone, never_started, newest_task, service_label};
-use crate::{image_defaults, to_docker};
 
 const NOT_STARTED_EXIT_CODE: i32 = 128;
 
@@ -251,20 +249,4 @@ impl Container {
         }
         labels
     }
-}
-
-/// Returns the entry that `docker ps` shows for a task of `service`, or for a container that has no task yet.
-pub async fn summarize(
-    cluster: &Cluster,
-    service: &v1::Service,
-    task: Option<&v1::Task>,
-) -> serde_json::Value {
-    let mut container = Container::from_service(Arc::new(service.clone()), task);
-    if let Some(task) = task.filter(|task| task.revision != service.revision)
-        && let Ok(found) = cluster.task(&task.id).await
-    {
-        container.spec = found.spec;
-    }
-    let image = image_defaults::for_container(cluster, &container).await;
-    serde_json::json!(to_docker::container::summary(&container, &image, &Catalog::new(Vec::new(), [])))
 }

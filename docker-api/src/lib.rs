@@ -24,12 +24,14 @@ mod service_as_sent;
 mod sessions;
 mod standalone;
 mod stored_image;
+mod summary;
 mod swarm_settings;
 mod task_stream;
 pub mod to_docker;
 mod watch;
 
 pub use cluster::Cluster;
-pub use container::{ContainerState, summarize};
+pub use container::ContainerState;
 pub use node_prune::{NodePruneError, prune_nodes};
 pub use server::Server;
+pub use summary::summarize;
