@@ -68,7 +68,7 @@ use crate::services::{control, stop_timeout};
 use crate::ssh::tunnel;
 
 /// Runs a canonical command. An error holds the message for the operator and the exit code.
-pub async fn run(mut cli: Cli) -> Result<ExitCode> {
+pub async fn run(cli: Cli) -> Result<ExitCode> {
     if let Command::Compose(args) = &cli.command
         && let ComposeCommand::Version(version) = &args.command
     {
@@ -120,7 +120,10 @@ pub async fn run(mut cli: Cli) -> Result<ExitCode> {
             .await
             .map(|()| ExitCode::SUCCESS);
     }
-    let target = target?;
+    run_connected(cli, target?).await
+}
+
+async fn run_connected(mut cli: Cli, target: Target) -> Result<ExitCode> {
     if let Command::Service(command) = &mut cli.command
         && let Some(until @ None) = command.wait_until_mut()
         && cli.host.is_none()

@@ -92,10 +92,16 @@ fn change_symbol(change: &v1::Change) -> &'static str {
 }
 
 fn task_summary(change: &v1::Change) -> String {
-    let what = match change.act() {
-        Act::Create => "started",
-        Act::Update => "replaced",
-        Act::Remove => "stopped",
+    let is_stopped = change.fields.iter().any(|it| it.field == "stopped" && it.after == "true");
+    let grows = |it: &v1::FieldChange| it.after.parse::<u32>().ok() > it.before.parse().ok();
+    let what = match (change.act(), &change.fields[..]) {
+        (Act::Create, _) if is_stopped => "created",
+        (Act::Create, _) => "started",
+        (Act::Update, _) if is_stopped => "stopped",
+        (Act::Update, [only]) if only.field == "replicas" && grows(only) => "started",
+        (Act::Update, [only]) if only.field == "replicas" => "stopped",
+        (Act::Update, _) => "replaced",
+        (Act::Remove, _) => "stopped",
     };
     match change.tasks {
         0 => String::new(),
@@ -216,5 +222,20 @@ mod tests {
         let changes = [("shop_web", 6), ("shop_db", 1)]
             .map(|(name, tasks)| change(Act::Update, "service", name, Vec::new(), tasks));
         assert_eq!(detailed_change_lines("shop", &changes, &[web])[1], "      order: after db, 1 at a time");
+    }
+
+    #[test]
+    fn scaling_and_stopping_are_not_called_a_replacement() {
+        for (field, before, after, expected) in [
+            ("replicas", "9", "10", "started"),
+            ("replicas", "1", "0", "stopped"),
+            ("stopped", "", "true", "stopped"),
+            ("image", "a", "b", "replaced"),
+        ] {
+            let field = v1::FieldChange { field: field.into(), before: before.into(), after: after.into() };
+            let change =
+                v1::Change { act: Act::Update.into(), tasks: 1, fields: vec![field], ..Default::default() };
+            assert_eq!(task_summary(&change).trim(), format!("1 task is {expected}"));
+        }
     }
 }

@@ -8,8 +8,8 @@ use swarm_proto::v1;
 
 use super::deployed::{DeployedServices, running_tasks};
 use crate::cli::{
-    AttachArgs, ComposeCopyArgs, ComposeExportArgs, ComposePortArgs, ComposeStatsArgs, CopyArgs, ExecArgs,
-    ProjectArgs, StatsArgs,
+    AttachArgs, ComposeCopyArgs, ComposeExportArgs, ComposePortArgs, ComposeStatsArgs, ContainerStatus,
+    CopyArgs, ExecArgs, ProjectArgs, StatsArgs,
 };
 use crate::client::Client;
 use crate::commands::exec::{self, stats};
@@ -109,6 +109,10 @@ async fn tasks_with_files(
     };
     let deployed = DeployedServices::find_in_cluster(client, project, &[service.to_owned()]).await?;
     let mut exited = deployed.containers();
+    if !exited.is_empty() && exited.iter().all(|it| it.status == ContainerStatus::Created) {
+        return Err(Failure::failed(format!("service {service} has no files until its first start"))
+            .hint(format!("start it first, or copy into its volume with swarmctl compose run --rm -v PATH:/from {service} …")));
+    }
     exited.retain(|it| it.exit_code().is_some() && index.is_none_or(|slot| slot == it.slot));
     if exited.iter().any(|it| !is_one_off(it.service)) {
         exited.retain(|it| !is_one_off(it.service));
