@@ -78,11 +78,11 @@ pub struct ComposeRunArgs {
     /// When to look up image tags in the registry, as with up --pull
     #[arg(long, value_enum, default_value_t)]
     pub pull: Pull,
-    /// In exact mode, remove services that are no longer in the files, and one-off containers that have exited
-    #[arg(long)]
+    /// In exact mode, --remove-orphans: remove services that are not in the files, and one-off containers that have exited
+    #[arg(long = "remove-orphan-containers", hide = true)]
     pub remove_orphans: bool,
     /// Accepted for Compose compatibility; no progress is shown
-    #[arg(short = 'q', long = "quiet-pull", aliases = ["quiet-build", "quiet"], hide = true, action = clap::ArgAction::Count)]
+    #[arg(short = 'q', long = "quiet-pull", aliases = ["quiet-build", "quiet", "remove-orphans"], hide = true, action = clap::ArgAction::Count)]
     _ignored: u8,
     /// Accepted for Compose compatibility; a TTY is the default on a terminal
     #[arg(short = 't', long = "tty", hide = true, conflicts_with = "no_tty")]

@@ -16,7 +16,13 @@ pub fn adapt_definition(root: Command, mode: ComposeMode) -> Command {
 fn adapt(command: Command, mode: ComposeMode) -> Command {
     let removes_orphans =
         std::env::var("COMPOSE_REMOVE_ORPHANS").is_ok_and(|it| go_boolean(&it) == Some(true));
+    // In native mode, `run` ignores `--remove-orphans`.
+    let is_exact_run = mode.is_exact() && command.get_name() == "run";
     let set_default = |argument: Arg| match argument.get_id().as_str() {
+        "_ignored" if is_exact_run => argument.alias(None).aliases(["quiet-build", "quiet"]),
+        "remove_orphans" if is_exact_run => {
+            argument.long("remove-orphans").default_value(removes_orphans.to_string())
+        }
         "remove_orphans" if mode.is_exact() => argument.default_value(removes_orphans.to_string()),
         _ => argument,
     };
@@ -117,5 +123,7 @@ mod tests {
             !removes("compose up", ComposeMode::Exact) && !removes("compose create", ComposeMode::Native)
         );
         assert!(removes("compose up --remove-orphans", ComposeMode::Exact));
+        let run = "compose run --remove-orphans web";
+        assert!(removes(run, ComposeMode::Exact) && !removes(run, ComposeMode::Native));
     }
 }

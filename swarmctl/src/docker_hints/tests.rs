@@ -38,7 +38,8 @@ impl HelpPage {
                     let words =
                         entry.split("  ").next().unwrap().split([',', ' ']).filter(|it| !it.is_empty());
                     let (names, value): (Vec<_>, Vec<_>) = words.partition(|word| word.starts_with('-'));
-                    page.flags.extend(names.into_iter().map(|name| (name.to_owned(), !value.is_empty())));
+                    // The help repeats a quoted phrase of the description where the type of a value would be.
+                    page.flags.extend(names.into_iter().map(|name| (name.to_owned(), value.len() == 1)));
                 }
                 _ => {}
             }

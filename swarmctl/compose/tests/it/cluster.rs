@@ -461,7 +461,7 @@ fn exact_mode_has_compose_s_defaults_and_keeps_explicit_settings() {
         assert_eq!(spec.task.restart.condition != RestartCondition::None, restarts, "{service}");
         assert_eq!(spec.update.failure_action == FailureAction::Continue, continues, "{service}");
     }
-    let error = exact("container_name: a, deploy: {replicas: 2}").unwrap_err().to_string();
+    let error = exact("container_name: web, deploy: {replicas: 2}").unwrap_err().to_string();
     assert!(error.contains("container_name"), "{error}");
 }
 
