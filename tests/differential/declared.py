@@ -10,9 +10,14 @@ from .comparison import Difference
 MAX_DECLARATIONS = 8
 DATA_RULE_ERRORS = ("would get an empty anonymous volume", "would share the anonymous volume")
 UPDATE_ERRORS = ("so the old containers keep running", "with --no-recreate, because its definition has changed")
-# Compose cannot give an inline config to a container whose `user` is a name or has a group. It also cannot start an
-# exited container whose network `down SERVICE` has removed.
-COMPOSE_LIMITS = ("strconv.Atoi: parsing", "getent unable to find entry", "Error response from daemon: network ")
+COMPOSE_LIMITS = (
+    # An inline config, in a container whose `user` is a name or has a group, or in a dry run.
+    "strconv.Atoi: parsing",
+    "getent unable to find entry",
+    "DRY-RUN MODE -  Could not find the file",
+    # The start of an exited container whose network `down SERVICE` has removed.
+    "Error response from daemon: network ",
+)
 
 
 @dataclass(frozen=True)

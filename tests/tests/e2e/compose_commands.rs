@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use swarm_tests::e2e::{Cluster, Output, binary, eventually, require_root};
+use swarm_tests::e2e::{Cluster, Output, binary, require_root};
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
@@ -120,11 +120,8 @@ fn keep_tasks_images_and_data(cluster: &Cluster) {
     ok("up --no-recreate db");
     assert_eq!(ok("exec -T db busybox cat /data/file"), "kept");
 
-    ok("up -d job");
-    eventually("job has exited", || {
-        swarm_tests::e2e::ensure(services("exited") == "job", services("exited"))
-    });
-    compose("wait job").assert_code(3);
+    compose("up --exit-code-from job job").assert_code(3);
+    assert_eq!(services("exited"), "job");
     let copied = cluster.path("copied");
     ok(&format!("cp job:/report '{copied}'"));
     assert_eq!(std::fs::read_to_string(copied).unwrap(), "done\n");
