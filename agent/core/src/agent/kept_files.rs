@@ -13,8 +13,10 @@ impl TaskEntry {
         let is_usable = match self.status.state {
             TaskState::Shutdown | TaskState::Complete => true,
             TaskState::Failed => {
-                let never_restarts = spec.restart.condition == RestartCondition::None;
-                never_restarts && self.status.exit_code.is_some() && spec.limits.disk_bytes.is_none()
+                // With `keep_unhealthy`, a task that restarts in place ends only when its attempts are used up.
+                let has_given_up = spec.restart.condition == RestartCondition::None
+                    || spec.restart.max_attempts > 0 && spec.container.keep_unhealthy;
+                has_given_up && self.status.exit_code.is_some() && spec.limits.disk_bytes.is_none()
             }
             _ => false,
         };
