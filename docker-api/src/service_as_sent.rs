@@ -111,9 +111,12 @@ fn keep_ignored_variables(spec: &mut v1::ServiceSpec, current: &v1::ServiceSpec)
     let mut earlier = spec.clone();
     let containers = earlier.task.iter_mut().flat_map(|task| &mut task.container);
     containers.for_each(|container| container.env.retain(|entry| !unsets_variable(entry)));
-    // The managers take the platforms from the image.
+    // The managers resolve the image, and take the platforms from it.
     let task = |spec: &v1::ServiceSpec| {
-        let mut task = swarm_model::TaskSpec::try_from(spec.task.clone()?).ok()?;
+        let mut task = spec.task.clone()?;
+        let image = task.container.as_mut()?.image.as_mut()?;
+        *image = v1::ImageRef { name: std::mem::take(&mut image.name), ..Default::default() };
+        let mut task = swarm_model::TaskSpec::try_from(task).ok()?;
         task.placement.platforms.clear();
         Some(task)
     };

@@ -461,7 +461,9 @@ fn exact_mode_has_compose_s_defaults_and_keeps_explicit_settings() {
         assert_eq!(spec.task.restart.condition != RestartCondition::None, restarts, "{service}");
         assert_eq!(spec.update.failure_action == FailureAction::Continue, continues, "{service}");
     }
-    let error = exact("container_name: web, deploy: {replicas: 2}").unwrap_err().to_string();
+    let mut scaled = stack("container_name: web").unwrap();
+    scaled.services.get_mut("web").unwrap().spec.mode = swarm_model::ServiceMode::Replicated { replicas: 2 };
+    let error = scaled.apply_exact_defaults().unwrap_err().to_string();
     assert!(error.contains("container_name"), "{error}");
 }
 
