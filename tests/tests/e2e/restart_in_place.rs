@@ -124,14 +124,14 @@ fn the_task_ends_when_the_policy_allows_no_restart(shop: &Project) {
     wait_for_text(shop, "status", 1, "exit code 3; the restart policy allows no more restarts");
     shop.wait_for(&format!("{INSPECT_RESTARTS} done.1"), "0 complete\n");
     shop.wait_for("logs --raw replaced", "run 1\nrun 1\n");
-    // A container that completed keeps its files for its next start.
-    for (name, keeps_files) in [("shop_limited", false), ("shop_done", true)] {
+    // As in Docker, a container that completed or used up its attempts keeps its files for its next start.
+    for name in ["shop_limited", "shop_done"] {
         let tasks = shop.0.tasks(name);
         assert_eq!(tasks.len(), 1, "{tasks:?}");
         let layer = shop.0.data(1).join("agent/containers").join(&tasks[0].id);
-        eventually("the writable layer is deleted or synced", || {
+        eventually("the writable layer is synced", || {
             match (layer.exists(), layer.join("upper").exists(), layer.join("synced").exists()) {
-                found if found == (true, keeps_files, keeps_files) => Ok(()),
+                (true, true, true) => Ok(()),
                 found => Err(format!("{}: {found:?}", layer.display())),
             }
         });
