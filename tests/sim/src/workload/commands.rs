@@ -120,7 +120,7 @@ commands! {
     HoldVolumes => drawn!(Restores, |it| it.hold_volumes()),
     AcceptMixedData => drawn!(Restores, |it| it.accept_mixed_data()?),
     SetBackups => drawn!(Backups, |it| SetBackups { volume: it.name("logs"), schedule: it.maybe(|it| Box::new(it.schedule())) }),
-    RecordFailedVolumeAccess => drawn!(Backups, |it| RecordFailedVolumeAccess { volume: it.name("logs"), access: VolumeAccessKind::BackUp, reason: it.text(8) }),
+    RecordFailedVolumeAccess => Exempt("it only adds an audit event, after a stream to a node has failed"),
     RecordBackup => drawn!(Backups, |it| RecordBackup { volume: it.name("logs"), failure: it.maybe(|it| it.text(8)), inconsistency: None }),
     VerifyStack => drawn!(Verification, |it| it.verify_stack()),
     DeployStack => drawn!(Deployments, |it| it.deploy()?),
