@@ -1,3 +1,5 @@
+//! Tests how tasks appear as containers, and when a start is over.
+
 use swarm_proto::v1::dependency::Condition;
 use swarm_proto::v1::{self, DesiredState, TaskState};
 
