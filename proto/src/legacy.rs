@@ -24,6 +24,14 @@ pub fn failed_service(stack: &v1::Stack) -> Option<&str> {
     service.filter(|service| !service.is_empty())
 }
 
+/// Removes a service's revision number from the stored reason of a failed update, where it would pass for the stack's.
+pub fn without_service_revision(reason: &str) -> String {
+    let parts = reason.split_once("update to revision ").and_then(|(before, rest)| {
+        Some((before, rest.trim_start_matches(|c: char| c.is_ascii_digit()).strip_prefix(" failed: ")?))
+    });
+    parts.map_or_else(|| reason.to_owned(), |(before, cause)| format!("{before}{cause}"))
+}
+
 /// Returns the event's details, parsing them from its text if a state format before 14 stored the event.
 pub fn event_details(event: &v1::Event) -> v1::EventDetails {
     event.details.clone().unwrap_or_else(|| {

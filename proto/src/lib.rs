@@ -29,7 +29,8 @@ mod capacity;
 pub mod convert;
 mod labels;
 pub mod legacy;
-mod node_usage;
+pub mod node_usage;
+pub mod port_address;
 mod revision_status;
 
 pub mod backup;

@@ -43,6 +43,11 @@ fn percent(used: u64, total: u64) -> Option<u64> {
     u64::try_from(percent.min(100)).ok()
 }
 
+/// Formats a use, e.g. `1GiB / 4GiB (25%)`. The percentage is always the ratio of the two amounts beside it.
+pub fn usage_text(used: u64, total: u64, amount: impl Fn(u64) -> String) -> Option<String> {
+    Some(format!("{} / {} ({}%)", amount(used), amount(total), percent(used, total)?))
+}
+
 impl NodeUsage {
     pub fn memory_percent(&self) -> Option<u64> {
         percent(self.memory_used_bytes, self.memory_total_bytes)
@@ -50,8 +55,7 @@ impl NodeUsage {
 
     /// Formats the used and total memory, e.g. `1GiB / 4GiB (25%)`.
     pub fn memory_text(&self, size: fn(u64) -> String) -> Option<String> {
-        let percent = self.memory_percent()?;
-        Some(format!("{} / {} ({percent}%)", size(self.memory_used_bytes), size(self.memory_total_bytes)))
+        usage_text(self.memory_used_bytes, self.memory_total_bytes, size)
     }
 
     pub fn fullest_disk(&self) -> Option<&FileSystemUsage> {
@@ -60,15 +64,19 @@ impl NodeUsage {
 }
 
 impl FileSystemUsage {
-    /// Like `df`, returns 100 when only the blocks that are reserved for root are left.
-    pub fn percent(&self) -> Option<u64> {
-        percent(self.used_bytes, self.used_bytes.saturating_add(self.available_bytes))
+    /// The space that can be filled. Unlike `total_bytes`, it excludes the blocks that the file system withholds.
+    fn usable_bytes(&self) -> u64 {
+        self.used_bytes.saturating_add(self.available_bytes)
     }
 
-    /// Formats the used and total space, e.g. `10GB / 40GB (25%)`.
+    /// Like `df`, returns 100 when only the blocks that are reserved for root are left.
+    pub fn percent(&self) -> Option<u64> {
+        percent(self.used_bytes, self.usable_bytes())
+    }
+
+    /// Formats the used and usable space, e.g. `10GB / 40GB (25%)`.
     pub fn text(&self, size: fn(u64) -> String) -> Option<String> {
-        let percent = self.percent()?;
-        Some(format!("{} / {} ({percent}%)", size(self.used_bytes), size(self.total_bytes)))
+        usage_text(self.used_bytes, self.usable_bytes(), size)
     }
 
     /// Lists the parts that take space, largest first, e.g. `volumes 8GB, images 2GB+`.
@@ -115,6 +123,7 @@ mod tests {
         for (used, available, expected) in cases.into_iter().chain([(u64::MAX, u64::MAX, Some(100))]) {
             assert_eq!(disk(used, available).percent(), expected, "{used} {available}");
         }
+        assert_eq!(disk(20, 60).text(|bytes| bytes.to_string()).unwrap(), "20 / 80 (25%)");
         let usage = NodeUsage { disks: vec![disk(1, 9), disk(9, 1), disk(5, 5)], ..NodeUsage::default() };
         assert_eq!(usage.fullest_disk(), Some(&disk(9, 1)));
         assert_eq!(usage.memory_text(|bytes| bytes.to_string()), None);

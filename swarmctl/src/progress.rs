@@ -248,6 +248,17 @@ impl<'a> ProgressWatcher<'a> {
         self.services.iter().find_map(ServiceProgress::unhealthy_task)
     }
 
+    /// Returns the tasks of each service's current revision, including those that have ended.
+    pub fn current_tasks(&self) -> impl Iterator<Item = &v1::Task> {
+        self.services.iter().flat_map(|it| it.tasks().filter(|task| task.revision == it.service.revision))
+    }
+
+    /// Prints lines that stay above the progress display.
+    pub fn print_notice(&mut self, notice: &str) {
+        self.display.erase();
+        eprintln!("{notice}");
+    }
+
     async fn watch(&mut self, index: usize) -> Result<()> {
         let service_id = self.services[index].service.id.clone();
         let request = v1::WatchRequest { services: true, tasks: true, nodes: false, service_id };

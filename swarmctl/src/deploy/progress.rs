@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use swarm_model::{PortMode, PortRange, Protocol};
-use swarm_proto::v1;
+use swarm_model::{PortMode, PortRange};
 use swarm_proto::v1::stack::State;
 use swarm_proto::v1::stack::revision::Outcome;
+use swarm_proto::{port_address, v1};
 use tonic::Code as Status;
 
 use super::change_text::short_name;
@@ -24,8 +24,6 @@ use crate::routes::is_server;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long an agent may take to notice that a task's closed port is open again, e.g. after a sidecar update.
 const PORT_RESCAN_TIME: Duration = Duration::from_secs(7);
-/// Well-known ports of protocols other than HTTP, which are printed without a URL scheme.
-const NON_HTTP_PORTS: [u16; 12] = [21, 22, 25, 53, 1883, 3306, 5432, 5672, 6379, 9092, 11211, 27017];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FollowUntil {
@@ -219,6 +217,7 @@ async fn watch_rollout(
     let mut last_poll = Instant::now();
     let (started_at, mut log_tail) = (stack.meta.unwrap_or_default().updated_at, None);
     let (own, mut has_settled, mut is_held) = (stack.clone(), false, false);
+    let mut crashes = failure_logs::CrashReporter::new(started_at);
     loop {
         check_not_superseded(&own, &stack)?;
         // The logs are fetched early, because a rollback may remove the service and its logs.
@@ -261,6 +260,9 @@ async fn watch_rollout(
             State::Removing => {
                 return Err(Failure::failed(format!("stack {name} was removed during this deployment")));
             }
+        }
+        if stack.state() == State::Deploying && !wait.quiet {
+            crashes.print_new(client, &mut watcher).await;
         }
         has_settled = false;
         while !has_settled && last_poll.elapsed() < POLL_INTERVAL {
@@ -349,10 +351,7 @@ async fn show_addresses(
         return Ok(());
     }
     let nodes = client.list_nodes().await?;
-    let ready = nodes.iter().filter(|node| node.state() == v1::NodeState::Ready);
-    // Picks the first ready node by hostname, so that the printed address is stable.
-    let node = ready.filter_map(|node| node.engine.as_ref()).min_by_key(|engine| &engine.hostname);
-    let node = node.map_or("NODE", |engine| &engine.data_address);
+    let node = port_address::node_address(&nodes).unwrap_or("NODE");
     for service in published {
         let service_label = short_name(&stack.name, service.name());
         for range in PortRange::group(&crate::published_ports::from_wire(&service.ports)) {
@@ -372,13 +371,7 @@ fn format_address(node: &str, range: &PortRange<'_>) -> String {
         }
         PortMode::Ingress => "on the nodes with that address",
     };
-    let scheme = match port.target {
-        _ if port.protocol == Protocol::Udp => "udp://",
-        _ if port != range.last => "",
-        443 | 8443 => "https://",
-        target if NON_HTTP_PORTS.contains(&target) => "",
-        _ => "http://",
-    };
+    let scheme = port_address::url_scheme(range);
     match range.published_ports() {
         Some(published) if port.mode == PortMode::Host && port.host_ips.is_empty() => {
             format!("port {published}, {reachability}")

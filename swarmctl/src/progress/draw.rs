@@ -85,6 +85,13 @@ impl ProgressDisplay {
         self.drawn_lines = 0;
     }
 
+    /// Removes the current frame from the terminal. The next update draws it again.
+    pub fn erase(&mut self) {
+        if self.drawn_lines > 0 {
+            redraw(std::mem::take(&mut self.drawn_lines), &[]);
+        }
+    }
+
     /// Prints the final line. Its duration ends at the last change, so it excludes the monitor period.
     pub fn print_summary(&self, progress: &ServiceProgress, goal: Goal, started: Instant) {
         if self.mode == DisplayMode::Quiet {
