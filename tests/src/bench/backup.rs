@@ -10,6 +10,7 @@ use anyhow::{Context, ensure};
 
 use super::Report;
 use super::process::load_average;
+use super::programs::{BUSYBOX, Program};
 use super::statistics::Timings;
 use crate::e2e::{Cluster, Output};
 use database::Database;
@@ -36,6 +37,12 @@ pub struct Options {
     /// Databases to run, separated by commas
     #[arg(long, value_enum, value_delimiter = ',', default_value = "postgres,mariadb,sqlite")]
     pub databases: Vec<Engine>,
+}
+
+impl Options {
+    pub fn programs(&self) -> Vec<Program> {
+        self.databases.iter().map(|it| it.program()).chain([BUSYBOX]).collect()
+    }
 }
 
 /// One backup and its restore.

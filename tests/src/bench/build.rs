@@ -1,14 +1,18 @@
 //! Measures the time from saving a one-line change of an interpreted service until three nodes serve the new version.
 
 use std::fs;
+use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use swarm_test_support::{BoundedChild, BoundedReader};
 
 use super::Report;
-use super::process::load_average;
+use super::docker_engine::DockerEngine;
+use super::process::{load_average, output, settle};
+use super::programs::{BUSYBOX, DOCKER, Program};
 use super::statistics::Timings;
 use crate::e2e::{Cluster, busybox_image, try_get};
 
@@ -27,9 +31,15 @@ pub struct Options {
     /// Builds of each kind
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     builds: u32,
-    /// The same builds by the `docker` command, too, at the engine that it reaches; its images `bench/…` are replaced
+    /// Also run the same builds with BuildKit on a private Docker Engine
     #[arg(long)]
     docker: bool,
+}
+
+impl Options {
+    pub fn programs(&self) -> Vec<Program> {
+        if self.docker { [&DOCKER[..], &[BUSYBOX]].concat() } else { vec![BUSYBOX] }
+    }
 }
 
 /// Runs the benchmark.
@@ -47,41 +57,33 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     let source = cluster.directory().join("source");
     write_source(&source)?;
     let path = source.to_str().context("a path in UTF-8")?;
-    let started = Instant::now();
-    cluster.ctl_ok(&format!("image build -q -t web '{path}'"));
-    let first = started.elapsed();
-    let replicas = NODES.to_string();
-    let publish = format!("{PORT}:80");
-    cluster.ctl_ok(&format!("service create --name web --replicas {replicas} -p {publish} web"));
+    let docker = options.docker.then(|| DockerEngine::start(&cluster)).transpose()?;
+    docker.iter().try_for_each(|it| it.load(&archive))?;
+    // Both tools build the same versions in turns, and are timed until they exit.
+    let build_both = || {
+        let ours = time_build(cluster.ctl_command(1, ""), path)?;
+        anyhow::Ok((ours, docker.as_ref().map(|it| time_build(it.client(), path)).transpose()?))
+    };
+    let (first, _) = build_both()?;
+    cluster.ctl_ok(&format!("service create --name web --replicas {NODES} -p {PORT}:80 web"));
     // Very recently written files are uploaded again by the next build, so this waits and builds once more.
     std::thread::sleep(Duration::from_secs(2));
-    cluster.ctl_ok(&format!("image build -q -t web '{path}'"));
-    let (mut unchanged, mut built, mut served) = (Vec::new(), Vec::new(), Vec::new());
+    build_both()?;
+    let [mut unchanged, mut built, mut docker_unchanged, mut docker_built] = <[Vec<Duration>; 4]>::default();
     for _ in 0..options.builds {
-        let started = Instant::now();
-        cluster.ctl_ok(&format!("image build -q -t web '{path}'"));
-        unchanged.push(started.elapsed());
+        let (ours, theirs) = build_both()?;
+        unchanged.push(ours);
+        docker_unchanged.extend(theirs);
     }
     for number in 0..options.builds {
-        let version = format!("version {number}");
-        let started = Instant::now();
-        fs::write(source.join("index.html"), &version)?;
-        let build = ["image", "build", "-q", "--deploy", "web", path];
-        let mut build = cluster.ctl_command(1, &build).stdout(std::process::Stdio::piped()).spawn()?;
-        std::io::BufRead::read_line(
-            &mut std::io::BufReader::new(build.stdout.take().context("piped")?),
-            &mut String::new(),
-        )?;
-        built.push(started.elapsed());
-        wait_for_version(&cluster, &version)?;
-        served.push(started.elapsed());
-        ensure!(build.wait()?.success(), "the update failed");
+        fs::write(source.join("index.html"), format!("build {number}"))?;
+        let (ours, theirs) = build_both()?;
+        built.push(ours);
+        docker_built.extend(theirs);
     }
-    let [docker_unchanged, docker_built] = if options.docker {
-        time_docker_builds(&archive, &source, options.builds)?
-    } else {
-        [vec![], vec![]]
-    };
+    drop(docker);
+    let served = (0..options.builds).map(|number| time_deployment(&cluster, &source, number));
+    let served = served.collect::<anyhow::Result<_>>()?;
     cluster.finish();
     let mut report = Report::new(&["BUILD", "FIGURE", "OF"]);
     let of = format!("{FILES} files, {} MB, load average {}", FILES * FILE_BYTES / 1_000_000, load_average());
@@ -100,25 +102,25 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     Ok(report)
 }
 
-/// Returns Docker's build times without any change, and with a one-line change.
-fn time_docker_builds(base: &Path, source: &Path, builds: u32) -> anyhow::Result<[Vec<Duration>; 2]> {
-    let docker = |arguments: &[&str], path: &Path| {
-        let started = Instant::now();
-        let output = Command::new("docker").args(arguments).arg(path).env("DOCKER_BUILDKIT", "1").output();
-        let output = output.context("docker")?;
-        ensure!(output.status.success(), "docker: {}", String::from_utf8_lossy(&output.stderr));
-        Ok(started.elapsed())
-    };
-    let build = || docker(&["build", "-q", "-t", "bench/web"], source);
-    docker(&["load", "-i"], base)?;
-    build()?;
-    let unchanged = (0..builds).map(|_| build()).collect::<anyhow::Result<_>>()?;
-    let changed = (0..builds).map(|_| {
-        // The content is random, because Docker's cache has the builds of earlier runs.
-        fs::write(source.join("index.html"), rand::random::<u64>().to_string())?;
-        build()
-    });
-    Ok([unchanged, changed.collect::<anyhow::Result<_>>()?])
+fn time_build(mut tool: Command, source: &str) -> anyhow::Result<Duration> {
+    settle();
+    let started = Instant::now();
+    output(tool.args(["image", "build", "-q", "-t", "web", source]).env("DOCKER_BUILDKIT", "1"))?;
+    Ok(started.elapsed())
+}
+
+fn time_deployment(cluster: &Cluster, source: &Path, number: u32) -> anyhow::Result<Duration> {
+    let (version, started) = (format!("version {number}"), Instant::now());
+    fs::write(source.join("index.html"), &version)?;
+    let mut build =
+        cluster.ctl_command(1, "image build -q --deploy web").arg(source).stdout(Stdio::piped()).spawn()?;
+    // Polling would slow the build down, so it starts once the image's ID is printed.
+    BufReader::new(BoundedReader::new(build.stdout.as_mut().context("piped")?))
+        .read_line(&mut String::new())?;
+    wait_for_version(cluster, &version)?;
+    let took = started.elapsed();
+    ensure!(build.wait_bounded()?.success(), "the update failed");
+    Ok(took)
 }
 
 fn write_source(source: &Path) -> anyhow::Result<()> {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 
 use super::Report;
-use super::docker_engine::DockerEngine;
+use super::docker_engine::{DockerEngine, connect};
 use super::process::{load_average, output};
 use super::statistics::{Timings, rounded};
 use crate::e2e::{Cluster, busybox_image, eventually};
@@ -31,7 +31,7 @@ pub struct Options {
 ///
 /// # Errors
 ///
-/// `docker` or `dockerd` is not on the `PATH`, or a list is incomplete.
+/// A list is incomplete.
 ///
 /// # Panics
 ///
@@ -39,9 +39,8 @@ pub struct Options {
 pub fn run(options: &Options) -> anyhow::Result<Report> {
     let services = usize::from(options.services);
     let cluster = Cluster::start(1);
-    let engine = DockerEngine::start(&cluster.directory().join("docker"))?;
-    output(&mut docker(&engine.socket, "swarm init --advertise-addr 127.0.0.1"))?;
-    let sockets = [cluster.socket(1).with_extension("docker.sock"), engine.socket.clone()];
+    let engine = DockerEngine::start_swarm(&cluster)?;
+    let sockets = [cluster.socket(1).with_extension("docker.sock"), engine.socket()];
     let archive = busybox_image(IMAGE).write(cluster.directory());
     for socket in &sockets {
         deploy(socket, &archive, services)?;
@@ -74,8 +73,8 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
 }
 
 fn docker(socket: &Path, arguments: &str) -> Command {
-    let mut command = Command::new("docker");
-    command.arg("-H").arg(format!("unix://{}", socket.display())).args(arguments.split(' '));
+    let mut command = connect(Command::new("docker"), socket);
+    command.args(arguments.split(' '));
     command
 }
 

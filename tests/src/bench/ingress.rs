@@ -9,6 +9,7 @@ mod updates;
 mod wrk;
 
 use super::Report;
+use super::programs::{CADDY, CURL, DEMO, NGINX, Program, TRAEFIK, WRK};
 use crate::e2e::{Cluster, RouteClient, demo_image};
 
 const IMAGE: &str = "demo:1";
@@ -34,6 +35,18 @@ pub struct Options {
     updates: u16,
 }
 
+impl Options {
+    pub fn programs(&self) -> Vec<Program> {
+        let of_part = |part: &Part| match part {
+            Part::Peers => vec![WRK, NGINX, CADDY, TRAEFIK],
+            Part::Rules | Part::Routes => vec![WRK],
+            Part::Updates => vec![CURL],
+            Part::Memory | Part::Canary => vec![],
+        };
+        self.parts.iter().flat_map(of_part).chain([DEMO]).collect()
+    }
+}
+
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
 enum Part {
     /// HTTPS requests per second against nginx, Caddy and Traefik
@@ -54,7 +67,7 @@ enum Part {
 ///
 /// # Errors
 ///
-/// A required program is not installed, or a request fails during a throughput measurement.
+/// A request fails during a throughput measurement.
 ///
 /// # Panics
 ///

@@ -142,6 +142,5 @@ fn zstdgrep(file: &Path, pattern: &str, ignore_case: bool) -> anyhow::Result<u64
     let mut command = Command::new("zstdgrep");
     // The C locale is grep's fastest.
     command.env("LC_ALL", "C").arg("-E").args(ignore_case.then_some("-i")).arg(pattern).arg(file);
-    Ok(output(&mut command).context("cannot run zstdgrep, which the package zstd provides")?.lines().count()
-        as u64)
+    Ok(output(&mut command)?.lines().count() as u64)
 }

@@ -40,10 +40,17 @@ pub mod wake;
 pub mod managers;
 pub mod operator;
 pub mod process;
+pub mod programs;
 pub mod statistics;
+pub mod supervisor;
 
+use std::time::Duration;
+
+use anyhow::Context;
 use comfy_table::{Table, presets};
 use serde_json::{Map, Value};
+
+use statistics::{Timings, rounded};
 
 #[derive(Debug)]
 pub struct Report {
@@ -63,6 +70,26 @@ impl Report {
     /// Adds a table row: the measured quantity, its value, and details such as the sample size.
     pub fn row(&mut self, label: &str, value: String, details: String) {
         self.table.add_row([label.to_owned(), value, details]);
+    }
+
+    /// Adds a row with both medians and their ratio, and the metrics `KEY_s`, `docker_KEY_s` and `KEY_ratio`.
+    fn compare_with_docker(
+        &mut self,
+        label: &str,
+        key: &str,
+        ours: &[Duration],
+        docker: &[Duration],
+    ) -> anyhow::Result<()> {
+        let details = format!("median of {}, load average {}", ours.len(), process::load_average());
+        let median =
+            |times: &[Duration]| Timings::new(times.to_vec()).map(|it| it.median_s()).context("no round");
+        let (ours, docker) = (median(ours)?, median(docker)?);
+        let ratio = rounded(ours / docker);
+        self.row(label, format!("{ours:.2} s, Docker {docker:.2} s, ratio {ratio:.2}"), details);
+        self.metric(format!("{key}_s"), ours);
+        self.metric(format!("docker_{key}_s"), docker);
+        self.metric(format!("{key}_ratio"), ratio);
+        Ok(())
     }
 
     pub fn metric(&mut self, name: impl Into<String>, value: impl Into<Value>) {

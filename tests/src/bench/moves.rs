@@ -9,6 +9,7 @@ use anyhow::{Context, ensure};
 
 use super::Report;
 use super::process::load_average;
+use super::programs::{BUSYBOX, POSTGRES, Program};
 use super::statistics::{Timings, rounded};
 use crate::e2e::{Cluster, busybox_image};
 
@@ -35,6 +36,12 @@ pub struct Options {
     /// Transactions of pgbench in a second
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     transactions: u32,
+}
+
+impl Options {
+    pub fn programs(&self) -> Vec<Program> {
+        if self.postgres { vec![BUSYBOX, POSTGRES] } else { vec![BUSYBOX] }
+    }
 }
 
 /// The downtime of each move.

@@ -23,8 +23,8 @@ use swarm_network::{
 
 use super::Report;
 use super::process::{in_netns, load_average};
-use super::statistics::{Timings, milliseconds, rounded};
-use crate::e2e::eventually;
+use super::statistics::{Timings, median, milliseconds, rounded};
+use crate::e2e::{eventually, unique_name};
 
 const NETWORK_NUMBER: u16 = 1;
 const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 10);
@@ -62,7 +62,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     thread::scope(|scope| {
         let bench = scope.spawn(|| {
             unshare(CloneFlags::CLONE_NEWNET).context("run this as root")?;
-            let hosts = DevNetwork::create("bench", 3)?;
+            let hosts = DevNetwork::create(&unique_name(), 3)?;
             let report = measure(&hosts, options);
             hosts.destroy()?;
             report
@@ -189,15 +189,18 @@ impl PathComparison<'_> {
             [("keep-alive", "keepalive", true), ("a connection each", "new_connection", false)]
         {
             let (mut ratios, mut best) = (Vec::new(), [0; 2]);
-            for _ in 0..self.options.rounds {
-                let [one, other] = paths
-                    .map(|to| in_netns(self.client, || load::count_requests(to, keep_alive, self.options))?);
-                let (one, other) = (one?, other?);
+            for round in 0..self.options.rounds as usize {
+                let mut counts = [0; 2];
+                // The paths take turns to go first, because the second finds the first's conntrack entries.
+                for index in [round % 2, 1 - round % 2] {
+                    let count = || load::count_requests(paths[index], keep_alive, self.options);
+                    counts[index] = in_netns(self.client, count)??;
+                }
+                let [one, other] = counts;
                 ratios.push(other as f64 / one as f64);
                 best = [best[0].max(one), best[1].max(other)];
             }
-            ratios.sort_by(f64::total_cmp);
-            let ratio = rounded(ratios[ratios.len() / 2]);
+            let ratio = rounded(median(ratios));
             let [one, other] = best.map(|count| count * 1_000 / self.options.millis);
             let details = format!("{other} to {one} requests/s at best, load average {}", load_average());
             self.report.row(&format!("{label}, {kind}"), ratio.to_string(), details);

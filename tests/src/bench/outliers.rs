@@ -44,13 +44,12 @@ struct Target<'a> {
 ///
 /// # Errors
 ///
-/// HAProxy or nginx is not installed.
+/// HAProxy or nginx cannot be started.
 ///
 /// # Panics
 ///
 /// The cluster or a proxy does not start.
 pub fn run(options: &Options) -> anyhow::Result<Report> {
-    peers::for_outliers(FIRST_PEER_PORT).iter().try_for_each(Peer::check_installed)?;
     let cluster = Cluster::start(1);
     cluster.load(&demo_image("demo:1", "0"));
     let (groups, mut results, mut ejected) = (cases::groups(), Vec::new(), BTreeSet::new());
@@ -111,7 +110,7 @@ fn deploy<'a>(
     let start = |peer: &Peer| {
         let target = |(last, suffix)| Target {
             case,
-            proxy: format!("{}{suffix}", peer.name),
+            proxy: format!("{}{suffix}", peer.program.name),
             address: ([127, 0, 0, last], peer.port).into(),
         };
         targets.extend([(1, ""), (2, "_tuned")].map(target));

@@ -4,25 +4,21 @@
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 
 use anyhow::Context;
 use rustix::process::Signal;
 use swarm_test_support::BoundedChild;
 
-use crate::bench::process::{command_in_namespace, output};
+use crate::bench::process::command_in_namespace;
+use crate::bench::programs::{CADDY, HAPROXY, NGINX, Program, TRAEFIK};
 use crate::e2e::signal;
 
-const TRAEFIK: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/tools/traefik/bin/traefik");
-
 pub struct Peer {
-    pub name: &'static str,
     /// The peer's listen port. The network namespace is private, so a fixed port cannot conflict.
     pub port: u16,
-    program: PathBuf,
+    pub program: Program,
     arguments: &'static str,
-    version_argument: &'static str,
-    install_hint: &'static str,
     config_name: &'static str,
     config: &'static str,
 }
@@ -37,32 +33,23 @@ pub struct RunningPeer {
 pub fn for_throughput() -> [Peer; 3] {
     [
         Peer {
-            name: "nginx",
             port: 8441,
-            program: "nginx".into(),
+            program: NGINX,
             arguments: "-p . -e stderr -c nginx.conf",
-            version_argument: "-v",
-            install_hint: "apt-get install --no-install-recommends nginx-light",
             config_name: "nginx.conf",
             config: include_str!("peers/nginx.conf"),
         },
         Peer {
-            name: "caddy",
             port: 8442,
-            program: "caddy".into(),
+            program: CADDY,
             arguments: "run --config Caddyfile",
-            version_argument: "version",
-            install_hint: "apt-get install --no-install-recommends caddy",
             config_name: "Caddyfile",
             config: include_str!("peers/Caddyfile"),
         },
         Peer {
-            name: "traefik",
             port: 8443,
-            program: std::env::var_os("TRAEFIK").map_or_else(|| PathBuf::from(TRAEFIK), PathBuf::from),
+            program: TRAEFIK,
             arguments: "--configFile=traefik.yml",
-            version_argument: "version",
-            install_hint: "run tools/test, or set TRAEFIK to the program's absolute path",
             config_name: "traefik.yml",
             config: include_str!("peers/traefik.yml"),
         },
@@ -73,12 +60,9 @@ pub fn for_throughput() -> [Peer; 3] {
 pub fn for_outliers(first_port: u16) -> [Peer; 2] {
     let [nginx, ..] = for_throughput();
     let haproxy = Peer {
-        name: "haproxy",
         port: first_port + 1,
-        program: "haproxy".into(),
+        program: HAPROXY,
         arguments: "-db -f haproxy.cfg",
-        version_argument: "-v",
-        install_hint: "apt-get install --no-install-recommends haproxy",
         config_name: "haproxy.cfg",
         config: include_str!("peers/haproxy.cfg"),
     };
@@ -86,13 +70,6 @@ pub fn for_outliers(first_port: u16) -> [Peer; 2] {
 }
 
 impl Peer {
-    pub fn check_installed(&self) -> anyhow::Result<()> {
-        let version = output(Command::new(&self.program).arg(self.version_argument));
-        version
-            .map(drop)
-            .with_context(|| format!("cannot run {}; to install it: {}", self.name, self.install_hint))
-    }
-
     /// Starts the peer in a new directory under `parent`. `values` replace the placeholders of its configuration.
     pub fn start(
         &self,
@@ -100,7 +77,7 @@ impl Peer {
         parent: &Path,
         values: &[(&str, String)],
     ) -> anyhow::Result<RunningPeer> {
-        let directory = parent.join(format!("{}-{}", self.name, self.port));
+        let directory = parent.join(format!("{}-{}", self.program.name, self.port));
         fs::create_dir_all(&directory)?;
         let config = self.config.replace("@PORT@", &self.port.to_string());
         let config =
@@ -108,7 +85,7 @@ impl Peer {
         fs::write(directory.join(self.config_name), config)?;
         let log = directory.join("output.log");
         let file = File::create(&log)?;
-        let child = command_in_namespace(proxy_pid, &self.program)
+        let child = command_in_namespace(proxy_pid, &self.program.path()?)
             .args(self.arguments.split(' '))
             .current_dir(&directory)
             // An inherited HTTP_PROXY or GOMAXPROCS would change the measurement.
@@ -119,7 +96,7 @@ impl Peer {
             .stdout(file.try_clone()?)
             .stderr(file)
             .spawn()
-            .with_context(|| format!("cannot start {} with nsenter", self.name))?;
+            .with_context(|| format!("cannot start {} with nsenter", self.program.name))?;
         Ok(RunningPeer { child, log })
     }
 }

@@ -1,22 +1,24 @@
 //! Compares `service create` and `service update` with `--wait-until ready` against the same commands on Docker Swarm.
 //!
 //! Both systems get the same image and flags on one node. They alternate, so that changes in machine load affect both.
+//! The Docker CLI watches the running tasks for 5 s before it exits, so its time without that wait is reported too.
 
-use std::process::Command;
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use swarm_test_support::{BoundedChild, BoundedReader};
 
 use super::Report;
-use super::process::{load_average, output};
-use super::statistics::{Timings, rounded};
+use super::docker_engine::DockerEngine;
+use super::process::{output, settle};
 use crate::e2e::{Cluster, busybox_image, eventually};
 
 const IMAGE: &str = "bench/busybox:1";
 const SERVICE: &str = "swarm-bench-ready";
 const REPLICAS: usize = 3;
 
-/// Docker Swarm is the one-node swarm that `docker` reaches. Its image bench/busybox:1 is replaced.
 #[derive(Debug, clap::Args)]
 pub struct Options {
     /// Number of rounds; the figures are medians
@@ -24,20 +26,26 @@ pub struct Options {
     rounds: u32,
 }
 
+struct CommandTimes {
+    exit: Duration,
+    /// The time until the Docker CLI reports that all tasks run, and starts to verify them.
+    running: Option<Duration>,
+}
+
 /// A CLI under test (`swarmctl` or `docker`), and its measured times.
 struct Tool<'a> {
     command: &'a dyn Fn() -> Command,
     /// Extra flags for `service create` and `service update`.
     flags: &'a [&'a str],
-    create_times: Vec<Duration>,
-    update_times: Vec<Duration>,
+    create_times: Vec<CommandTimes>,
+    update_times: Vec<CommandTimes>,
 }
 
-/// Fails if `docker` reaches no swarm manager, or if a command returns before all replicas are replaced and running.
+/// Fails if a command returns before all replicas are replaced and running.
 pub fn run(options: &Options) -> anyhow::Result<Report> {
-    let docker = || Command::new("docker");
-    output(docker().args(["node", "ls"])).context("`docker` must reach a Docker Swarm manager")?;
     let cluster = Cluster::start(1);
+    let engine = DockerEngine::start_swarm(&cluster)?;
+    let docker = || engine.client();
     let archive = busybox_image(IMAGE).write(cluster.directory());
     let swarmctl = || cluster.ctl_command(1, "");
     let mut tools =
@@ -49,19 +57,17 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
         tools.iter_mut().try_for_each(Tool::run_round)?;
     }
     let [ours, docker] = tools.map(|tool| [tool.create_times, tool.update_times]);
+    drop(engine);
     cluster.finish();
 
     let mut report = Report::new(&["READY", "FIGURE", "OF"]);
-    let details = format!("median of {}, load average {}", options.rounds, load_average());
     for (verb, (ours, docker)) in ["create", "update"].into_iter().zip(ours.into_iter().zip(docker)) {
-        let median = |times| Timings::new(times).map(|times| times.median_s()).context("no round");
-        let (ours, docker) = (median(ours)?, median(docker)?);
-        let ratio = rounded(ours / docker);
-        let summary = format!("{ours:.2} s, Docker Swarm {docker:.2} s, ratio {ratio:.2}");
-        report.row(&format!("{verb} {REPLICAS} replicas"), summary, details.clone());
-        report.metric(format!("{verb}_s"), ours);
-        report.metric(format!("docker_{verb}_s"), docker);
-        report.metric(format!("{verb}_ratio"), ratio);
+        let running: Option<Vec<_>> = docker.iter().map(|it| it.running).collect();
+        let running = running.context("the Docker CLI did not report when its tasks ran")?;
+        let [ours, docker] = [ours, docker].map(|times| times.iter().map(|it| it.exit).collect::<Vec<_>>());
+        report.compare_with_docker(&format!("{verb} {REPLICAS} replicas"), verb, &ours, &docker)?;
+        let label = format!("{verb}, until Docker's tasks run");
+        report.compare_with_docker(&label, &format!("{verb}_running"), &ours, &running)?;
     }
     Ok(report)
 }
@@ -82,7 +88,7 @@ impl<'a> Tool<'a> {
         removed.map(drop)
     }
 
-    fn update(&self) -> anyhow::Result<Duration> {
+    fn update(&self) -> anyhow::Result<CommandTimes> {
         let old = self.running_tasks()?;
         let took = self.timed("update", &["--env-add", "VERSION=2", SERVICE])?;
         let new = self.running_tasks()?;
@@ -108,10 +114,20 @@ impl<'a> Tool<'a> {
         Ok(ids)
     }
 
-    fn timed(&self, verb: &str, arguments: &[&str]) -> anyhow::Result<Duration> {
-        let started = Instant::now();
-        self.service(&[&[verb], self.flags, arguments].concat())?;
-        Ok(started.elapsed())
+    fn timed(&self, verb: &str, arguments: &[&str]) -> anyhow::Result<CommandTimes> {
+        let mut command = (self.command)();
+        command.args(["service", verb]).args(self.flags).args(arguments);
+        settle();
+        let (started, mut running) = (Instant::now(), None);
+        let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+        for line in BufReader::new(BoundedReader::new(child.stdout.take().context("piped")?)).lines() {
+            if line?.starts_with("verify:") {
+                running.get_or_insert_with(|| started.elapsed());
+            }
+        }
+        let output = child.output_bounded()?;
+        ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+        Ok(CommandTimes { exit: started.elapsed(), running })
     }
 
     fn service(&self, arguments: &[&str]) -> anyhow::Result<String> {

@@ -14,6 +14,7 @@ use serde_json::{Map, Value, json};
 
 use super::Report;
 use super::host_programs::{PROGRAM_DIRECTORIES, postgres_directory};
+use super::programs::{BUSYBOX, CURL, POSTGRES, Program, RCLONE};
 use super::shop::customers::Customers;
 use super::shop::{LIST_ORDERS, copy_example};
 use super::statistics::rounded;
@@ -39,6 +40,22 @@ pub struct Options {
     /// Orders before the last backup
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..=200))]
     pub orders: u16,
+}
+
+impl Options {
+    pub fn programs(&self) -> Vec<Program> {
+        let mut programs = vec![RCLONE, CURL, Program::debian("/usr/sbin/sshd", "openssh-server")];
+        programs.extend(["age", "openssl", "zstd"].map(|name| Program::debian(name, name)));
+        if self.base.is_none() {
+            programs.extend([
+                BUSYBOX,
+                POSTGRES,
+                Program::debian("/usr/bin/gunicorn", "gunicorn python3-flask python3-psycopg2 python3-redis"),
+                Program::debian("/usr/bin/redis-server", "redis-server"),
+            ]);
+        }
+        programs
+    }
 }
 
 pub fn run(options: &Options) -> anyhow::Result<Report> {
@@ -143,10 +160,6 @@ fn deploy(cluster: &Cluster, options: &Options) -> anyhow::Result<()> {
 
 /// Builds a substitute for the base image, and returns the services' overrides.
 fn use_host_programs(cluster: &Cluster) -> anyhow::Result<Value> {
-    ensure!(
-        ["gunicorn", "redis-server"].iter().all(|it| Path::new("/usr/bin").join(it).exists()),
-        "pass --base, or run: apt-get install -y gunicorn python3-flask python3-psycopg2 python3-redis redis-server"
-    );
     cluster.load(&busybox_image("busybox:1"));
     fs::create_dir(cluster.path("base"))?;
     cluster.write("base/Dockerfile", BASE_DOCKERFILE);

@@ -41,6 +41,11 @@ pub fn milliseconds(time: Duration) -> f64 {
     rounded(time.as_secs_f64() * 1e3)
 }
 
+pub fn median(mut values: Vec<f64>) -> f64 {
+    values.sort_by(f64::total_cmp);
+    f64::midpoint(values[(values.len() - 1) / 2], values[values.len() / 2])
+}
+
 pub fn rounded(value: f64) -> f64 {
     (value * 100.0).round() / 100.0
 }

@@ -3,17 +3,14 @@
 //! Both run the same image. They take turns, so that load on the machine affects both.
 
 use std::io::{Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
-use std::os::fd::OwnedFd;
-use std::path::Path;
-use std::process::Command;
+use std::net::{Ipv4Addr, SocketAddrV4, TcpStream};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, ensure};
 
 use super::Report;
 use super::docker_engine::DockerEngine;
-use super::process::{anonymous_bytes, in_netns, load_average, output, raise_open_file_limit};
+use super::process::{anonymous_bytes, in_netns, load_average, raise_open_file_limit, settle};
 use super::statistics::{Timings, milliseconds, rounded};
 use crate::e2e::{Cluster, RouteClient, demo_image, poll_until, request_burst};
 
@@ -21,16 +18,14 @@ const IMAGE: &str = "bench/demo:1";
 const CONTAINER: &str = "swarm-bench-wake";
 const SERVICE: &str = "wake_web";
 const HOST: &str = "wake.test";
-/// The pause before each measurement, in which the kernel finishes removing the last container's network.
-const SETTLE_TIME: Duration = Duration::from_millis(300);
+/// The container's published port, in the engine's private network namespace.
+const PUBLISHED: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 8080);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// An attempt to reach Docker's container is repeated after this time, so that a dropped packet does not cost a second.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(20);
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, clap::Args)]
 pub struct Options {
-    /// Number of wakes, and of starts with Docker. The image bench/demo:1 and the container swarm-bench-wake are replaced
+    /// Number of wakes, and of starts with Docker
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u16).range(1..=1_000))]
     rounds: u16,
     /// Number of simultaneous requests in the burst
@@ -45,16 +40,22 @@ pub struct Options {
 pub fn run(options: &Options) -> anyhow::Result<Report> {
     raise_open_file_limit(u64::from(options.burst) + 1_024)?;
     let cluster = Cluster::start(1);
-    let docker = DockerContainer::create(cluster.directory(), &cluster.load(&demo_image(IMAGE, "1")))?;
+    let docker = DockerEngine::start(&cluster)?;
+    docker.load(&cluster.load(&demo_image(IMAGE, "1")))?;
+    docker.run(&format!("create --name {CONTAINER} --stop-signal KILL -p {PUBLISHED}:80 {IMAGE}"))?;
+    // The service has also run before it is measured.
+    time_docker_start(&docker)?;
     let mut report = Report::new(&["WAKE", "FIGURE", "OF"]);
     deploy(&cluster, "wake");
     measure_idle_stacks(&cluster, options.idle_stacks, &mut report)?;
 
-    let (mut ours, mut dockers) = (Vec::new(), Vec::new());
+    let (mut ours, mut dockers, mut commands) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..options.rounds {
         wait_until_asleep(&cluster, SERVICE);
-        dockers.push(docker.time_start()?);
-        std::thread::sleep(SETTLE_TIME);
+        let [command, first_byte] = time_docker_start(&docker)?;
+        commands.push(command);
+        dockers.push(first_byte);
+        settle();
         let started = Instant::now();
         let response = RouteClient::http(cluster.address(1), HOST).get("/").map_err(|it| anyhow!(it))?;
         ours.push(started.elapsed());
@@ -71,8 +72,11 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
         report.metric(format!("{key}_median_ms"), median);
         report.metric(format!("{key}_p99_ms"), p99);
     }
+    let command = Timings::new(commands).context("no round")?.median_ms();
+    report.row("exit of docker start", format!("median {command:.1} ms"), details);
+    report.metric("docker_command_median_ms", command);
     let ratio = rounded(ours.median_ms() / dockers.median_ms());
-    report.row("ratio of the medians", format!("{ratio:.2}"), "target: at most 0.2".to_owned());
+    report.row("ratio of the medians", format!("{ratio:.2}"), String::new());
     report.metric("vs_docker_start", ratio);
 
     measure_burst(&cluster, options.burst, &mut report);
@@ -89,7 +93,7 @@ fn deploy(cluster: &Cluster, stack: &str) {
 
 fn wait_until_asleep(cluster: &Cluster, service: &str) {
     cluster.wait_asleep(service);
-    std::thread::sleep(SETTLE_TIME);
+    settle();
 }
 
 fn measure_idle_stacks(cluster: &Cluster, count: u16, report: &mut Report) -> anyhow::Result<()> {
@@ -130,71 +134,28 @@ fn measure_burst(cluster: &Cluster, requests: u16, report: &mut Report) {
     report.errors.extend(failures.first().map(|it| format!("{} requests failed, e.g. {it}", failures.len())));
 }
 
-/// A stopped container with a published port, at the engine that `docker` reaches or else at a private one.
-struct DockerContainer {
-    engine: Option<DockerEngine>,
-    netns: OwnedFd,
-    address: SocketAddr,
+/// Returns the times until `docker start` exits and until the first byte, and stops the container again.
+///
+/// The request follows the command. An earlier request would lose its ARP request or SYN, and delay all later ones
+/// until the retransmission after one second.
+fn time_docker_start(docker: &DockerEngine) -> anyhow::Result<[Duration; 2]> {
+    in_netns(&docker.netns()?, || {
+        let started = Instant::now();
+        docker.run(&format!("start {CONTAINER}"))?;
+        let command = started.elapsed();
+        while read_first_byte().ok() != Some(b'H') {
+            ensure!(started.elapsed() < START_TIMEOUT, "Docker's container is not responding");
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        let first_byte = started.elapsed();
+        docker.run(&format!("stop {CONTAINER}"))?;
+        Ok([command, first_byte])
+    })?
 }
 
-impl DockerContainer {
-    fn create(directory: &Path, archive: &Path) -> anyhow::Result<Self> {
-        let has_engine = output(Command::new("docker").arg("version")).is_ok();
-        let engine = (!has_engine).then(|| DockerEngine::start(&directory.join("docker"))).transpose()?;
-        let pid = engine.as_ref().map_or_else(std::process::id, DockerEngine::pid);
-        let netns = std::fs::File::open(format!("/proc/{pid}/ns/net"))?.into();
-        let address = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
-        let container = Self { engine, netns, address };
-        output(container.docker("load -i").arg(archive))?;
-        container.remove();
-        output(&mut container.docker(&format!("create --name {CONTAINER} -p {address}:80 {IMAGE}")))?;
-        // The service has also run before it is measured.
-        container.time_start()?;
-        Ok(container)
-    }
-
-    fn docker(&self, arguments: &str) -> Command {
-        let mut command = self.engine.as_ref().map_or_else(|| Command::new("docker"), DockerEngine::client);
-        command.args(arguments.split(' '));
-        command
-    }
-
-    /// Returns the time from `docker start` to the first byte, which may precede the command's exit, and stops the
-    /// container again.
-    fn time_start(&self) -> anyhow::Result<Duration> {
-        let (mut start, address) = (self.docker(&format!("start {CONTAINER}")), self.address);
-        let took = std::thread::scope(|scope| {
-            let started = Instant::now();
-            let command = scope.spawn(|| output(&mut start));
-            let took = in_netns(&self.netns, || {
-                while read_first_byte(address).ok() != Some(b'H') {
-                    ensure!(started.elapsed() < START_TIMEOUT, "Docker's container is not responding");
-                    std::thread::sleep(POLL_INTERVAL);
-                }
-                Ok(started.elapsed())
-            });
-            command.join().map_err(|_| anyhow!("a thread panicked"))??;
-            took?
-        })?;
-        output(&mut self.docker(&format!("stop {CONTAINER}")))?;
-        Ok(took)
-    }
-
-    fn remove(&self) {
-        // The container may not exist.
-        let _ = output(&mut self.docker(&format!("rm -f {CONTAINER}")));
-    }
-}
-
-impl Drop for DockerContainer {
-    fn drop(&mut self) {
-        self.remove();
-    }
-}
-
-fn read_first_byte(address: SocketAddr) -> std::io::Result<u8> {
-    let (mut stream, mut byte) = (TcpStream::connect_timeout(&address, ATTEMPT_TIMEOUT)?, [0]);
-    stream.set_read_timeout(Some(ATTEMPT_TIMEOUT))?;
+fn read_first_byte() -> std::io::Result<u8> {
+    let (mut stream, mut byte) = (TcpStream::connect_timeout(&PUBLISHED.into(), START_TIMEOUT)?, [0]);
+    stream.set_read_timeout(Some(START_TIMEOUT))?;
     stream.write_all(b"GET / HTTP/1.1\r\nHost: test\r\nConnection: close\r\n\r\n")?;
     stream.read_exact(&mut byte)?;
     Ok(byte[0])

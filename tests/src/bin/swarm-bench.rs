@@ -1,7 +1,13 @@
 //! `swarm-bench`: runs the benchmarks, one per subcommand. Exits with 1 if a result is wrong.
 
+use std::process::ExitCode;
+
 use clap::{Parser, Subcommand};
 use swarm_runtime::allocator::Allocator;
+use swarm_tests::bench::programs::{
+    self, BUSYBOX, CURL, DEMO, DOCKER, HAPROXY, IP, NGINX, Program, SWARMCTL, SWARMD,
+};
+use swarm_tests::bench::supervisor::supervise;
 use swarm_tests::bench::{
     backup, balance, build, commit, dashboard, docker_api, exec, failover, fleet, idle, ingress, logs, moves,
     network, node_loss, outliers, overview, peer_distribution, placement, preview, ready, rebuild, scheduler,
@@ -78,7 +84,7 @@ enum Benchmark {
     Outliers(outliers::Options),
     /// What the manager of a large fleet spends at rest, with a view open, and on changes in many networks
     Steady(fleet::steady::Options),
-    /// `up` of many services of which nothing has changed, or of five services against Docker Compose (root)
+    /// `up` of many services, new or unchanged, or of five services against Docker Compose (root)
     Up(up::Options),
     /// `service create` and `update` of three replicas with `--wait-until ready`, against Docker Swarm (root)
     Ready(ready::Options),
@@ -94,16 +100,81 @@ enum Benchmark {
     FleetManager(fleet::ServeOptions),
 }
 
+impl Benchmark {
+    fn programs(&self) -> Vec<Program> {
+        let cluster = |others: &[Program]| [&[SWARMD, SWARMCTL], others].concat();
+        match self {
+            Self::Scheduler(_)
+            | Self::Placement(_)
+            | Self::Store(_)
+            | Self::Overview(_)
+            | Self::Metrics(_)
+            | Self::Steady(_)
+            | Self::Network(_)
+            | Self::FleetManager(_) => vec![],
+            Self::Start(_) => vec![BUSYBOX],
+            Self::Logs(_) => vec![Program::debian("zstdgrep", "zstd")],
+            Self::Volume(_) => {
+                vec![Program::debian("mkfs.ext4", "e2fsprogs"), Program::debian("losetup", "mount")]
+            }
+            Self::Fleet(options) => options.programs(),
+            Self::Failover(_) => cluster(&[]),
+            Self::Commit(_) => cluster(&[IP]),
+            Self::Submit(_)
+            | Self::NodeLoss(_)
+            | Self::Exec(_)
+            | Self::Undo(_)
+            | Self::Secret(_)
+            | Self::Idle(_) => cluster(&[BUSYBOX]),
+            Self::Spread(_) => cluster(&[
+                BUSYBOX,
+                Program::debian("tc", "iproute2"),
+                Program::debian("docker-registry", "docker-registry"),
+            ]),
+            Self::Dashboard(_) => cluster(&[BUSYBOX, IP, Program::debian("chromium", "chromium")]),
+            Self::Balance(_) => cluster(&[DEMO, Program::debian("nft", "nftables")]),
+            Self::Outliers(_) => cluster(&[DEMO, HAPROXY, NGINX]),
+            Self::Preview(_) => cluster(&[DEMO, BUSYBOX]),
+            Self::Shop(_) => cluster(&[CURL]),
+            Self::DockerApi(_) | Self::Ready(_) => [cluster(&[BUSYBOX]), DOCKER.into()].concat(),
+            Self::Wake(_) => [cluster(&[DEMO]), DOCKER.into()].concat(),
+            Self::Move(options) => cluster(&options.programs()),
+            Self::Backup(options) => cluster(&options.programs()),
+            Self::Build(options) => cluster(&options.programs()),
+            Self::Ingress(options) => cluster(&options.programs()),
+            Self::Up(options) => cluster(&options.programs()),
+            Self::Rebuild(options) => cluster(&options.programs()),
+        }
+    }
+
+    /// The peers of benchmarks whose other figures are useful without them.
+    fn optional_peers(&self) -> Vec<Program> {
+        match self {
+            Self::Start(_) => vec![Program::debian("runc", "runc"), Program::debian("crun", "crun")],
+            Self::Network(_) => vec![HAPROXY],
+            _ => vec![],
+        }
+    }
+}
+
 /// The same allocator as in `swarmd`, because simulated agents run the daemon's code.
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 
-fn main() -> anyhow::Result<()> {
+fn main() -> anyhow::Result<ExitCode> {
     if std::env::args_os().nth(1).is_some_and(|first| first == swarm_runtime::shim::SUBCOMMAND) {
         swarm_runtime::shim::main(std::env::args_os().skip(2));
     }
     ALLOCATOR.use_mimalloc();
     let arguments = Arguments::parse();
+    supervise(|| run(&arguments))
+}
+
+fn run(arguments: &Arguments) -> anyhow::Result<()> {
+    programs::require(&arguments.benchmark.programs())?;
+    for error in arguments.benchmark.optional_peers().iter().filter_map(|it| it.path().err()) {
+        eprintln!("warning: a comparison is left out: {error}");
+    }
     // Print the logs of simulated agents if `SWARM_LOG` is set.
     if let Ok(filter) = EnvFilter::try_from_env("SWARM_LOG") {
         tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();

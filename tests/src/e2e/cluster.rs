@@ -197,7 +197,7 @@ impl Cluster {
     }
 
     pub fn cgroup_parent(&self, number: u16) -> String {
-        format!("swarm-e2e-{}-{number}", self.name)
+        format!("{}-{number}", cgroup_name(&self.name))
     }
 
     fn node(&mut self, number: u16) -> &mut Node {
@@ -266,16 +266,27 @@ impl Drop for Cluster {
 }
 
 /// A directory inside the build directory, whose file system supports overlayfs upper layers.
-fn test_directory() -> PathBuf {
+pub fn test_directory() -> PathBuf {
     binary("swarmd").parent().expect("a directory").join("e2e")
 }
 
 /// The name (`t`, the PID and a counter) is unique on the machine and short enough for interface names.
 pub fn unique_name() -> String {
     let number = NEXT_NAME_NUMBER.fetch_add(1, Ordering::Relaxed);
-    let process = std::process::id() % 46_656;
-    let digit = |value: u32| char::from_digit(value % 36, 36).expect("a base-36 digit");
-    ['t', digit(process / 1296), digit(process / 36), digit(process), digit(number / 36), digit(number)]
-        .iter()
-        .collect()
+    format!("{}{}", name_prefix(std::process::id()), base36(number, 2))
+}
+
+/// The start of every [`unique_name`] of a process.
+pub fn name_prefix(pid: u32) -> String {
+    format!("t{}", base36(pid, 3))
+}
+
+/// The name of the top-level cgroup for a [`unique_name`].
+pub fn cgroup_name(name: &str) -> String {
+    format!("swarm-e2e-{name}")
+}
+
+fn base36(value: u32, digits: u32) -> String {
+    let digit = |place| char::from_digit(value / 36_u32.pow(place) % 36, 36).expect("a base-36 digit");
+    (0..digits).rev().map(digit).collect()
 }

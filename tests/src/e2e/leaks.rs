@@ -45,7 +45,7 @@ pub fn cgroups_named(parent: &str) -> Vec<PathBuf> {
     hierarchies.chain([root.to_owned()]).map(|path| path.join(parent)).filter(|path| path.is_dir()).collect()
 }
 
-fn children(path: &Path) -> Vec<PathBuf> {
+pub fn children(path: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(path).into_iter().flatten().flatten();
     entries.map(|entry| entry.path()).filter(|path| path.is_dir()).collect()
 }
@@ -53,13 +53,13 @@ fn children(path: &Path) -> Vec<PathBuf> {
 /// Removes a parent cgroup, its shims' cgroup and their descendants. Cgroups that still contain processes remain.
 pub fn remove_cgroups(parent: &str) {
     for path in [parent, &format!("{parent}-shims")].into_iter().flat_map(cgroups_named) {
-        remove(&path);
+        remove_cgroup(&path);
     }
 }
 
-fn remove(path: &Path) {
+pub fn remove_cgroup(path: &Path) {
     for child in children(path) {
-        remove(&child);
+        remove_cgroup(&child);
     }
     let _ = std::fs::remove_dir(path);
 }

@@ -7,15 +7,17 @@ use rustix::process::{Pid, Signal, kill_process};
 
 /// The path of a program that was built with the tests. Panics if the program was not built.
 pub fn binary(name: &str) -> PathBuf {
-    let test_exe = std::env::current_exe().expect("a test knows its program");
-    let directory = test_exe.ancestors().find(|path| path.join(name).is_file()).unwrap_or_else(|| {
+    find_binary(name).unwrap_or_else(|| {
         panic!(
-            "{name} is not built beside {}: run tools/test, or first `cargo build --workspace --bins` and \
-             `cargo rustc -p swarm-demo -- -C target-feature=+crt-static`",
-            test_exe.display()
+            "{name} is not built beside this program: run tools/test, or first `cargo build --workspace --bins` and \
+             `cargo rustc -p swarm-demo -- -C target-feature=+crt-static`"
         )
-    });
-    directory.join(name)
+    })
+}
+
+pub fn find_binary(name: &str) -> Option<PathBuf> {
+    let test_exe = std::env::current_exe().expect("a test knows its program");
+    test_exe.ancestors().map(|directory| directory.join(name)).find(|path| path.is_file())
 }
 
 pub fn require_root() {

@@ -1,10 +1,9 @@
 //! Runs PostgreSQL, MariaDB or SQLite as a service, from the programs that are installed on this machine.
 
-use std::path::Path;
+use anyhow::{Context, bail, ensure};
 
-use anyhow::{bail, ensure};
-
-use crate::bench::host_programs::{PROGRAM_DIRECTORIES, bind_mount_flags, postgres_directory};
+use crate::bench::host_programs::{PROGRAM_DIRECTORIES, bind_mount_flags};
+use crate::bench::programs::{POSTGRES, Program};
 use crate::e2e::{Cluster, Output, ensure, eventually};
 
 /// The servers do not run as root. The busybox image has a user with this ID.
@@ -34,16 +33,16 @@ impl Engine {
         }
     }
 
-    /// The directory that has the server program. Fails if the program is not installed.
+    pub fn program(self) -> Program {
+        match self {
+            Self::Postgres => POSTGRES,
+            Self::Mariadb => Program::debian("/usr/sbin/mariadbd", "mariadb-server-core mariadb-client-core"),
+            Self::Sqlite => Program::debian("/usr/bin/sqlite3", "sqlite3"),
+        }
+    }
+
     fn program_directory(self) -> anyhow::Result<String> {
-        let (directory, program, packages) = match self {
-            Self::Postgres => return Ok(postgres_directory()?.display().to_string()),
-            Self::Mariadb => ("/usr/sbin", "mariadbd", "mariadb-server-core mariadb-client-core"),
-            Self::Sqlite => ("/usr/bin", "sqlite3", "sqlite3"),
-        };
-        let is_installed = Path::new(directory).join(program).exists();
-        ensure!(is_installed, "{program} is not installed: apt-get install -y {packages}");
-        Ok(directory.to_owned())
+        Ok(self.program().path()?.parent().context("a directory")?.display().to_string())
     }
 
     /// The task's script. The log is small, so that it is reused during a backup and cannot repair a slow copy.

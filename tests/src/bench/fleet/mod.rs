@@ -17,6 +17,7 @@ use swarm_proto::v1;
 use super::Report;
 use super::operator::{Operator, service_spec};
 use super::process::{self, Usage};
+use super::programs::{Program, SWARMCTL, SWARMD};
 use super::statistics::{Timings, rounded};
 use agents::Fleet;
 use manager::ManagerProcess;
@@ -36,6 +37,12 @@ pub struct Options {
     /// Services that are made and removed, one after the other; the times are medians
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     rounds: u32,
+}
+
+impl Options {
+    pub fn programs(&self) -> Vec<Program> {
+        if self.managers > 1 { vec![SWARMD, SWARMCTL] } else { vec![] }
+    }
 }
 
 /// The cost of one service, from its creation until all its tasks ran.

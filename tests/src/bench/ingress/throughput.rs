@@ -12,9 +12,9 @@ use anyhow::Context;
 use super::wrk::{CONNECTIONS, DOMAIN, Target, Wrk};
 use super::{IMAGE, Options, start_cluster};
 use crate::bench::Report;
-use crate::bench::peers::{self, Peer};
+use crate::bench::peers;
 use crate::bench::process::load_average;
-use crate::bench::statistics::rounded;
+use crate::bench::statistics::{median, rounded};
 use crate::e2e::{Cluster, RouteClient, eventually, proxy_pids};
 
 const HTTPS_PORT: u16 = 443;
@@ -42,7 +42,6 @@ struct Setup {
 
 pub fn against_peers(options: &Options, report: &mut Report) -> anyhow::Result<()> {
     let peers = peers::for_throughput();
-    peers.iter().try_for_each(Peer::check_installed)?;
     let setup = Setup::start()?;
     let task = setup.cluster.wait_running("web", 1).remove(0);
     let backend = format!("{}:80", task.address);
@@ -54,8 +53,8 @@ pub fn against_peers(options: &Options, report: &mut Report) -> anyhow::Result<(
         let process = peer.start(setup.proxy_pid, setup.cluster.directory(), &values)?;
         setup
             .warm_up(target)
-            .with_context(|| format!("{} is not ready:\n{}", peer.name, process.output()))?;
-        proxies.push((peer.name, target));
+            .with_context(|| format!("{} is not ready:\n{}", peer.program.name, process.output()))?;
+        proxies.push((peer.program.name, target));
         running.push(process);
     }
 
@@ -67,7 +66,7 @@ pub fn against_peers(options: &Options, report: &mut Report) -> anyhow::Result<(
         report_rates(report, name, rates);
     }
     for (peer, theirs) in peers.iter().zip(&rates[1..]) {
-        report_ratio(report, &format!("vs_{}", peer.name), &rates[0], theirs);
+        report_ratio(report, &format!("vs_{}", peer.program.name), &rates[0], theirs);
     }
     Ok(())
 }
@@ -126,7 +125,6 @@ pub fn with_many_routes(options: &Options, report: &mut Report) -> anyhow::Resul
 
 impl Setup {
     fn start() -> anyhow::Result<Self> {
-        Wrk::require()?;
         let cluster = start_cluster(1);
         // rcgen's default key type is ECDSA P-256.
         let key = rcgen::KeyPair::generate()?;
@@ -202,9 +200,4 @@ fn report_ratio(report: &mut Report, name: &str, rates: &[f64], baseline: &[f64]
     let ratio = rounded(median(rates.iter().zip(baseline).map(|(rate, base)| rate / base).collect()));
     report.row(name, format!("ratio {ratio:.2}"), format!("median of {} rounds", rates.len()));
     report.metric(name, ratio);
-}
-
-fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_by(f64::total_cmp);
-    f64::midpoint(values[(values.len() - 1) / 2], values[values.len() / 2])
 }

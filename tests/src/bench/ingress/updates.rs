@@ -16,8 +16,6 @@ const CLIENTS_PER_NODE: usize = 4;
 const MAX_PRINTED_FAILURES: usize = 10;
 
 pub fn measure(updates: u16, report: &mut Report) -> anyhow::Result<()> {
-    output(Command::new("curl").arg("--version"))
-        .context("cannot run curl; install it: apt-get install curl")?;
     let mut cluster = start_cluster(2);
     // SIGKILL aborts requests in flight, so only the proxy's draining can protect them.
     let flags = "--replicas 2 --stop-signal KILL --update-monitor 500ms";

@@ -1,7 +1,6 @@
 //! Generates HTTPS load with wrk, over HTTP/1.1 keep-alive connections to the loopback address of a network namespace.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use anyhow::{Context, ensure};
 
@@ -35,12 +34,6 @@ impl Target {
 }
 
 impl Wrk {
-    pub fn require() -> anyhow::Result<()> {
-        // `wrk --version` exits with status 1, so only the start is checked.
-        let started = Command::new("wrk").arg("--version").output();
-        started.map(drop).context("cannot run wrk; install it: apt-get install wrk")
-    }
-
     pub fn new(pid: i32, directory: &Path) -> anyhow::Result<Self> {
         let script = directory.join("wrk.lua");
         std::fs::write(&script, SCRIPT)?;

@@ -2,13 +2,14 @@
 
 use std::fs;
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use tempfile::TempDir;
 
+use crate::bench::programs::RCLONE;
 use crate::e2e::{KillOnDrop, eventually};
 
 pub const PLACE: &str = "s3://bucket/backups";
@@ -31,19 +32,13 @@ pub struct Bucket {
     pub endpoint: String,
 }
 
-fn rclone() -> PathBuf {
-    let installed = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/tools/rclone/bin/rclone");
-    std::env::var_os("RCLONE")
-        .map_or(if installed.exists() { installed } else { "rclone".into() }, PathBuf::from)
-}
-
 impl Bucket {
     /// The files are in `parent`, which should be the same kind of storage as the servers' disks.
     pub fn serve(host: Ipv4Addr, parent: &Path) -> anyhow::Result<Self> {
         let (home, address) = (tempfile::tempdir_in(parent)?, TcpListener::bind((host, 0))?.local_addr()?);
         fs::create_dir_all(home.path().join("root/bucket"))?;
         fs::write(home.path().join("credentials"), "AWS_ACCESS_KEY_ID=key\nAWS_SECRET_ACCESS_KEY=secret\n")?;
-        let mut command = Command::new(rclone());
+        let mut command = Command::new(RCLONE.path()?);
         command.args([
             "serve",
             "s3",
@@ -53,9 +48,7 @@ impl Bucket {
             &format!("--addr={address}"),
         ]);
         let server = command.current_dir(&home).stderr(Stdio::null()).spawn();
-        let _server = KillOnDrop(
-            server.context("rclone not found; tools/test installs it, or set RCLONE to its path")?,
-        );
+        let _server = KillOnDrop(server.context("cannot start rclone")?);
         eventually("rclone 1.65 or later listens", || {
             TcpStream::connect(address).map_err(|error| error.to_string())
         });
@@ -70,7 +63,7 @@ impl Bucket {
         let mut shell = Command::new("timeout");
         shell.args(["1h", "bash", "-eo", "pipefail", "-c", script]).current_dir(&self.home).env_clear();
         shell.env("PATH", std::env::var("PATH")?).env("HOME", self.home.path());
-        let output = shell.env("RCLONE", rclone()).env("ENDPOINT", &self.endpoint).output()?;
+        let output = shell.env("RCLONE", RCLONE.path()?).env("ENDPOINT", &self.endpoint).output()?;
         ensure!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
         Ok(String::from_utf8(output.stdout)?.trim().to_owned())
     }

@@ -15,6 +15,8 @@ use swarm_runtime::{Container, ContainerSpec, Network, Outcome, Resources, Runti
 use tempfile::TempDir;
 
 use super::leaks;
+use crate::bench::process::parent_pid;
+use crate::e2e::{cgroup_name, unique_name};
 
 const NODE: u16 = 1;
 /// Ethernet's MTU. The namespace has no underlay interface to detect the MTU from.
@@ -34,11 +36,12 @@ pub struct Host {
     cgroup_parent: String,
 }
 
-/// The times until one container started and exited.
+/// The times until one container started, exited and was removed.
 #[derive(Debug, Clone, Copy)]
 pub struct ContainerTimes {
     pub start_time: Duration,
     pub exit_time: Duration,
+    pub removal_time: Duration,
 }
 
 impl Host {
@@ -51,7 +54,7 @@ impl Host {
         let config =
             NodeNetworkConfig { mtu: Some(MTU), ..NodeNetworkConfig::new(NODE, Ipv4Addr::LOCALHOST) };
         let network = NodeNetwork::open(config, FirewallSocket::open()?)?;
-        let cgroup_parent = format!("swarm-bench-{}", std::process::id());
+        let cgroup_parent = cgroup_name(&unique_name());
         let runtime = Runtime::open(RuntimeConfig::new(containers(temp_dir.path()), cgroup_parent.clone()))?;
         Ok(Self { temp_dir, network, runtime, cgroup_parent })
     }
@@ -71,7 +74,7 @@ impl Host {
         wait_for_exit(&container)?;
         let exit_time = called_at.elapsed();
         self.remove(number)?;
-        Ok(ContainerTimes { start_time, exit_time })
+        Ok(ContainerTimes { start_time, exit_time, removal_time: called_at.elapsed() })
     }
 
     /// Starts a long-running container, and returns the PID of its shim.
@@ -160,12 +163,4 @@ fn create_layer(layer: &Path) -> anyhow::Result<()> {
         fs::create_dir(layer.join(directory))?;
     }
     Ok(())
-}
-
-fn parent_pid(pid: i32) -> anyhow::Result<i32> {
-    let path = format!("/proc/{pid}/status");
-    let status = fs::read_to_string(&path).context(path)?;
-    let parent =
-        status.lines().find_map(|line| line.strip_prefix("PPid:")).context("a process has a parent")?;
-    Ok(parent.trim().parse()?)
 }

@@ -2,6 +2,7 @@
 //! command. Alternates with `runc run` and `crun run` on the same files.
 //!
 //! runc and crun do less work: they use no overlay and no veth pair, and their default spec has no seccomp filter.
+//! But they start as programs, whereas this runtime is called as a library and has network namespaces prepared.
 
 mod host;
 mod leaks;
@@ -42,6 +43,8 @@ struct SequentialTimes {
     start_times: Vec<Duration>,
     /// The times from the call until the command, `true`, has exited.
     exit_times: Vec<Duration>,
+    /// The times from the call until the container is removed, which `runc run` and `crun run` include too.
+    removal_times: Vec<Duration>,
 }
 
 /// Fails if a container does not start or exit, or if resources leak.
@@ -55,6 +58,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
         if number > 0 {
             series.start_times.push(measured.start_time);
             series.exit_times.push(measured.exit_time);
+            series.removal_times.push(measured.removal_time);
         }
         for reference in &mut references {
             reference.run(number);
@@ -104,10 +108,12 @@ fn report(
     let mut report = Report::new(&["START", "FIGURE", "OF"]);
     let started = Timings::new(series.start_times.clone()).context("nothing measured")?;
     let exited = Timings::new(series.exit_times.clone()).context("nothing measured")?;
+    let removed = Timings::new(series.removal_times.clone()).context("nothing measured")?;
     for (label, metric, ms) in [
         ("until the command runs, median", "median_ms", started.median_ms()),
         ("until the command runs, 99th percentile", "p99_ms", started.percentile_ms(99)),
         ("until `true` has ended, median", "to_exit_median_ms", exited.median_ms()),
+        ("until it is removed, median", "to_removal_median_ms", removed.median_ms()),
     ] {
         report.row(label, format!("{ms:.2} ms"), format!("{} containers", started.count()));
         report.metric(metric, ms);
@@ -120,7 +126,11 @@ fn report(
             }
             Err(reason) => ("-".to_owned(), reason, Value::Null),
         };
-        report.row(&format!("`{} run` of `true` to its end, median", reference.program()), text, details);
+        report.row(
+            &format!("`{} run` of `true` until it is removed, median", reference.program()),
+            text,
+            details,
+        );
         report.metric(format!("{}_median_ms", reference.program()), value);
     }
     let per_second = rounded(f64::from(burst.count) / burst.elapsed.as_secs_f64());

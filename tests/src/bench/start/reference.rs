@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::host::{CPU_NANOS, Host, MEMORY_BYTES, PIDS};
 use crate::bench::statistics::Timings;
+use crate::e2e::{cgroup_name, unique_name};
 
 /// The same CPU period that this project's containers use.
 const CPU_PERIOD_MICROS: u64 = 100_000;
@@ -53,7 +54,7 @@ impl ReferenceRuntime {
     }
 
     fn run_container(&self, number: u32) -> anyhow::Result<()> {
-        let name = format!("swarm-bench-{}-{number}", std::process::id());
+        let name = format!("bench-{number}");
         let mut command = Command::new(self.program);
         command.arg("--root").arg(&self.state_directory);
         command.arg("run").arg("--bundle").arg(&self.bundle).arg(name);
@@ -80,6 +81,7 @@ fn create_bundle(program: &str, bundle: &Path, layer: &Path) -> anyhow::Result<(
     spec["process"]["terminal"] = json!(false);
     spec["process"]["args"] = json!(["true"]);
     spec["root"]["path"] = json!(layer);
+    spec["linux"]["cgroupsPath"] = json!(format!("/{}", cgroup_name(&unique_name())));
     let quota = CPU_NANOS / 1_000 * CPU_PERIOD_MICROS / 1_000_000;
     spec["linux"]["resources"]["memory"] = json!({ "limit": MEMORY_BYTES });
     spec["linux"]["resources"]["cpu"] = json!({ "period": CPU_PERIOD_MICROS, "quota": quota });

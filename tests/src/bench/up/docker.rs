@@ -1,17 +1,17 @@
-//! Compares `swarmctl up` with `docker compose up --wait`: a fresh deployment of five services, then one changed
-//! variable.
+//! Compares `swarmctl up` with `docker compose up`: a fresh deployment of five services, then one changed variable.
 //!
 //! Both tools get the same file and image. They alternate, so that changes in machine load affect both.
+//! Compose also runs with `--detach`, because `--wait` first polls the containers 500 ms after they have started.
 
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 
 use crate::bench::Report;
-use crate::bench::process::{load_average, output};
-use crate::bench::statistics::{Timings, rounded};
+use crate::bench::docker_engine::DockerEngine;
+use crate::bench::process::{output, settle};
 use crate::e2e::{Cluster, busybox_image, eventually};
 
 const IMAGE: &str = "bench/busybox:1";
@@ -22,8 +22,8 @@ type Samples = [Vec<Duration>; 2];
 
 pub(super) fn run(rounds: u32) -> anyhow::Result<Report> {
     let cluster = Cluster::start(1);
-    let archive = cluster.load(&busybox_image(IMAGE));
-    output(Command::new("docker").args(["load", "-i"]).arg(&archive))?;
+    let docker = DockerEngine::start(&cluster)?;
+    docker.load(&cluster.load(&busybox_image(IMAGE)))?;
     let file = cluster.directory().join("compose.yaml");
     let swarmctl = || cluster.ctl_command(1, "compose");
     // Wait for the managers to finish monitoring the first deployment, which the second would otherwise supersede.
@@ -33,23 +33,25 @@ pub(super) fn run(rounds: u32) -> anyhow::Result<Report> {
             state => Err(state),
         });
     };
-    let (mut ours, mut dockers) = (Samples::default(), Samples::default());
+    let compose = || docker.compose();
+    // The first round of each tool only warms the caches.
+    run_round(&swarmctl, "--wait", &until_monitored, &file, &mut Samples::default())?;
+    run_round(&compose, "--detach", &|| {}, &file, &mut Samples::default())?;
+    let [mut ours, mut waiting, mut detached] = <[Samples; 3]>::default();
     for _ in 0..rounds {
-        run_round(&swarmctl, &until_monitored, &file, &mut ours)?;
-        run_round(&docker_compose, &|| {}, &file, &mut dockers)?;
+        run_round(&swarmctl, "--wait", &until_monitored, &file, &mut ours)?;
+        run_round(&compose, "--wait", &|| {}, &file, &mut waiting)?;
+        run_round(&compose, "--detach", &|| {}, &file, &mut detached)?;
     }
+    drop(docker);
     cluster.finish();
     let mut report = Report::new(&["UP", "FIGURE", "OF"]);
-    let details = format!("median of {rounds}, load average {}", load_average());
     let kinds = [("five services from nothing", "fresh"), ("one changed variable", "changed")];
-    for ((label, key), (ours, docker)) in kinds.into_iter().zip(ours.into_iter().zip(dockers)) {
-        let median = |times| Timings::new(times).map(|times| times.median_s()).context("no round");
-        let (ours, docker) = (median(ours)?, median(docker)?);
-        let ratio = rounded(ours / docker);
-        report.row(label, format!("{ours:.2} s, Docker {docker:.2} s, ratio {ratio:.2}"), details.clone());
-        report.metric(format!("{key}_s"), ours);
-        report.metric(format!("docker_{key}_s"), docker);
-        report.metric(format!("{key}_ratio"), ratio);
+    for (index, (label, key)) in kinds.into_iter().enumerate() {
+        for (flag, suffix, theirs) in [("--wait", "", &waiting), ("--detach", "_detach", &detached)] {
+            let (label, key) = (format!("{label}, against {flag}"), format!("{key}{suffix}"));
+            report.compare_with_docker(&label, &key, &ours[index], &theirs[index])?;
+        }
     }
     Ok(report)
 }
@@ -57,6 +59,7 @@ pub(super) fn run(rounds: u32) -> anyhow::Result<Report> {
 /// Deploys, updates and removes the project. `after_deploy` runs after each deployment and is not timed.
 fn run_round(
     tool: &dyn Fn() -> Command,
+    flag: &str,
     after_deploy: &dyn Fn(),
     file: &Path,
     samples: &mut Samples,
@@ -64,8 +67,9 @@ fn run_round(
     let compose = |arguments: &[&str]| output(tool().arg("-f").arg(file).args(arguments));
     let measured = samples.iter_mut().enumerate().try_for_each(|(version, times)| {
         std::fs::write(file, compose_file(version))?;
+        settle();
         let started = Instant::now();
-        compose(&["up", "--wait"])?;
+        compose(&["up", flag])?;
         times.push(started.elapsed());
         ensure!(compose(&["ps", "-q"])?.lines().count() == 5, "not all five services run");
         let seen = compose(&["exec", "-T", "api", "sh", "-c", "echo $VERSION"])?;
@@ -88,16 +92,5 @@ services:
   worker: {{{common}, depends_on: [db]}}
   web: {{{common}, depends_on: [api]}}
 "
-    )
-}
-
-fn docker_compose() -> Command {
-    std::env::var_os("DOCKER_COMPOSE").map_or_else(
-        || {
-            let mut docker = Command::new("docker");
-            docker.arg("compose");
-            docker
-        },
-        Command::new,
     )
 }
