@@ -58,8 +58,10 @@ jobs:
       - run: lipo -create -output target/swarmctl target/*-apple-darwin/release/swarmctl
       - run: target/swarmctl stack config -c deploy/examples/shop/compose.yaml
       - run: grep -qaF 'The xterm.js authors' target/swarmctl
-      - run: cat swarmctl/ui/xterm/node_modules/@xterm/*/LICENSE >target/LICENSE.xterm.js
-      - run: tar -czf swarmctl-macos.tar.gz LICENSE -C target swarmctl LICENSE.xterm.js
+      - run: tools/notices --target aarch64-apple-darwin --target x86_64-apple-darwin --output target swarmctl
+        env:
+          RUSTUP_TOOLCHAIN: "1.95"
+      - run: tar -czf swarmctl-macos.tar.gz LICENSE -C target swarmctl THIRD-PARTY-NOTICES.txt RUST-NOTICES.html
       - uses: actions/upload-artifact@v4
         with:
           name: macos

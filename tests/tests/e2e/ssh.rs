@@ -1,9 +1,9 @@
 //! `cluster create`, `node add`, `cluster upgrade`, `cluster maintain` and contexts over SSH.
 
 use std::fs;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
-use swarm_tests::e2e::{Servers, binary, demo_image, eventually, get, poll_until, try_get};
+use swarm_tests::e2e::{Output, Servers, binary, demo_image, eventually, get, poll_until, try_get};
 
 const ACCEPT_HOST_KEYS: &str = "--accept-new-host-keys";
 
@@ -183,5 +183,29 @@ fn packages_contain_everything_and_the_tarball_runs_an_application() {
         has("zcat share/man/man8/swarmd.8.gz", "swarmd.toml");
         has("cat share/bash-completion/completions/swarmctl", "--package");
         has("cat share/zsh/*/_swarmctl", "--package");
+        // These stand for a crate, bundled C code, ring, a crate without a licence file, and JavaScript.
+        for holder in [
+            "Tokio Contributors",
+            "Daan Leijen",
+            "The OpenSSL Project Authors",
+            "Mullvad",
+            "xterm.js authors",
+        ] {
+            has("grep Copyright share/doc/swarmd/THIRD-PARTY-NOTICES.txt", holder);
+        }
+        has("cat share/doc/swarmd/RUST-NOTICES.html", "The Rust Standard Library");
     }
+}
+
+#[test]
+fn notices_need_a_licence_for_each_linked_crate_and_include_its_notice_file() {
+    let directory = tempfile::tempdir().unwrap();
+    let shell = |script: &str| Output::of(Command::new("sh").args(["-ec", script]).current_dir(&directory));
+    let create = "cargo new --vcs none --lib unlicensed; cargo new --vcs none app; cd app
+        cargo add --offline --path ../unlicensed; cargo generate-lockfile --offline";
+    shell(create).assert_code(0);
+    let notices = concat!("cd app; '", env!("CARGO_MANIFEST_DIR"), "/../tools/notices' --output . app");
+    shell(notices).assert_exit(1, "the crate unlicensed 0.1.0 (no licence) has no licence file");
+    shell("cd unlicensed; echo terms >LICENSE; echo attribution >NOTICE").assert_code(0);
+    shell(&format!("{notices}; grep -x attribution THIRD-PARTY-NOTICES.txt")).assert_code(0);
 }
