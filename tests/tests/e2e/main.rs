@@ -5,6 +5,7 @@ mod addresses;
 mod alerts;
 mod backups;
 mod bad_input;
+mod benchmarks;
 mod builds;
 mod certificates;
 mod chaos;
