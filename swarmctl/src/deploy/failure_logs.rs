@@ -7,6 +7,7 @@ use futures_util::StreamExt;
 use swarm_model::terminal_text;
 use swarm_proto::{legacy, v1};
 
+use crate::cli::WaitArgs;
 use crate::client::Client;
 use crate::progress::ProgressWatcher;
 
@@ -19,18 +20,27 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct CrashReporter {
     /// The start of the deployment on the managers' clock.
     started_at: u64,
+    is_quiet: bool,
     reported_services: BTreeSet<String>,
     /// The time of each service's last checked crash. Without log lines, the next crash is checked too.
     checked_until: BTreeMap<String, u64>,
 }
 
 impl CrashReporter {
-    pub fn new(started_at: u64) -> Self {
-        Self { started_at, reported_services: BTreeSet::new(), checked_until: BTreeMap::new() }
+    pub fn new(started_at: u64, wait: &WaitArgs) -> Self {
+        Self {
+            started_at,
+            is_quiet: wait.quiet,
+            reported_services: BTreeSet::new(),
+            checked_until: BTreeMap::new(),
+        }
     }
 
     /// Checks at most one crash, so that the caller's wait continues in between.
-    pub async fn print_new(&mut self, client: &Client, watcher: &mut ProgressWatcher<'_>) {
+    pub async fn print_new(&mut self, client: &Client, stack: &v1::Stack, watcher: &mut ProgressWatcher<'_>) {
+        if self.is_quiet || stack.state() != v1::stack::State::Deploying {
+            return;
+        }
         let Some(task) = watcher.current_tasks().find(|task| self.is_new_crash(task)) else { return };
         self.checked_until.insert(task.service_id.clone(), status_time(task));
         let mut lines = VecDeque::new();

@@ -217,7 +217,7 @@ async fn watch_rollout(
     let mut last_poll = Instant::now();
     let (started_at, mut log_tail) = (stack.meta.unwrap_or_default().updated_at, None);
     let (own, mut has_settled, mut is_held) = (stack.clone(), false, false);
-    let mut crashes = failure_logs::CrashReporter::new(started_at);
+    let mut crashes = failure_logs::CrashReporter::new(started_at, wait);
     loop {
         check_not_superseded(&own, &stack)?;
         // The logs are fetched early, because a rollback may remove the service and its logs.
@@ -261,9 +261,7 @@ async fn watch_rollout(
                 return Err(Failure::failed(format!("stack {name} was removed during this deployment")));
             }
         }
-        if stack.state() == State::Deploying && !wait.quiet {
-            crashes.print_new(client, &mut watcher).await;
-        }
+        crashes.print_new(client, &stack, &mut watcher).await;
         has_settled = false;
         while !has_settled && last_poll.elapsed() < POLL_INTERVAL {
             watcher.next().await?;
