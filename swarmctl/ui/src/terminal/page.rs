@@ -6,7 +6,7 @@ use crate::parts::AccessLevel;
 
 pub const SCRIPT: &str = include_str!("../../assets/terminal.js");
 pub const STYLE: &str = include_str!("../../assets/terminal.css");
-/// This file and [`XTERM_STYLE`] are empty if xterm.js was not installed at build time.
+/// This file and [`XTERM_STYLE`] are empty if xterm.js was not available at build time.
 pub const XTERM_SCRIPT: &str = include_str!(concat!(env!("OUT_DIR"), "/xterm.js"));
 pub const XTERM_STYLE: &str = include_str!(concat!(env!("OUT_DIR"), "/xterm.css"));
 
@@ -49,7 +49,8 @@ fn content(access_level: AccessLevel, task: &str, xterm_script: &str) -> Markup 
                 h1 { "This swarmctl was built without xterm.js" }
                 p { "Open the shell from your own terminal: " (command) }
                 p {
-                    "To get the terminal here, install a release package. Or run " code { "npm ci --ignore-scripts" }
+                    "To get the terminal here, install a release package, or install swarmctl again with curl and access "
+                    "to an npm registry. Or run " code { "npm ci --ignore-scripts" }
                     " in the source directory " code { "swarmctl/ui/xterm" } " and build swarmctl again."
                 }
             } }
