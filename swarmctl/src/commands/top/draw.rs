@@ -41,7 +41,7 @@ const KEY_HELP: [(&str, &str); 19] = [
     ("q", "quit"),
     ("", ""),
     ("✕ ▲ ◐ ✓", "error, warning, in progress, resolved"),
-    ("█ ▓ ░", "update bar: done, monitored, pending; memory bar: reserved, free"),
+    ("█ ▓ ░", "update bar: done, monitored, pending; memory bar: reserved or not"),
     ("", "container output is shown without colours"),
 ];
 

@@ -46,7 +46,7 @@ fn list_layouts(state: &TopState) -> Vec<Vec<Row>> {
     if state.width >= WIDE_LAYOUT_WIDTH {
         lists.push(nodes.iter().map(|node| row_with_tasks(node, name, state)).collect());
     }
-    // A column holds a status mark, the name, a usage bar, the free memory, the measured use and a gap.
+    // A column holds a status mark, the name, a usage bar, the unreserved memory, the measured use and a gap.
     let column = 2 + name + 2 + short_bar_width(state) + 11 + node_usage::column_width(state);
     let columns = (state.width.saturating_sub(1) / column).max(1);
     let lines = nodes.len().div_ceil(columns);
@@ -67,7 +67,7 @@ fn reservation_summary(state: &TopState) -> String {
     };
     let part = format_usage(sum(|node| node.reserved), sum(|node| node.total));
     let free = state.overview.largest_free.map_or(0, |free| free.memory_bytes);
-    format!("{part} reserved, at most {} free per node", format_memory(free))
+    format!("{part} reserved, at most {} unreserved per node", format_memory(free))
 }
 
 /// Returns the mark, style and text for a node that is not both ready and active.
@@ -124,7 +124,7 @@ fn add_short_entry(row: Row, column: usize, node: &v1::NodeSummary, name: usize,
     let (style, bar) = (node_style(node, state), short_bar_width(state));
     let row = row.text_at(at, usage_bar(reserved_fraction(node), bar), style);
     let text = if state.highlighted_service().is_empty() {
-        format_memory(free_memory(node))
+        format_memory(unreserved_memory(node))
     } else {
         format_task_count(node.of_service)
     };
@@ -147,7 +147,7 @@ fn format_task_count(tasks: u32) -> String {
     format!("{tasks} task{}", if tasks == 1 { "" } else { "s" })
 }
 
-fn free_memory(node: &v1::NodeSummary) -> u64 {
+fn unreserved_memory(node: &v1::NodeSummary) -> u64 {
     let (total, reserved) = (node.total.unwrap_or_default(), node.reserved.unwrap_or_default());
     total.memory_bytes.saturating_sub(reserved.memory_bytes)
 }
@@ -171,7 +171,7 @@ fn row_with_tasks(node: &v1::NodeSummary, name: usize, state: &TopState) -> Row 
     }
     let row = add_usage(row, bar_column, node, state);
     let bar_column = bar_column + node_usage::column_width(state);
-    let space = state.width.saturating_sub(bar_column + 14);
+    let space = state.width.saturating_sub(bar_column + 20);
     let total = node.total.map_or(0, |total| total.memory_bytes).max(1);
     let style = node_style(node, state);
     let (mut row, mut at, mut reserved, mut unlabelled) = (row, 0, 0, Vec::new());
@@ -198,7 +198,7 @@ fn row_with_tasks(node: &v1::NodeSummary, name: usize, state: &TopState) -> Row 
     let free_space = "░".repeat(space.saturating_sub(at + width(&names)));
     let row = row.text_at(bar_column + at, names + &free_space, style);
     let text = if state.highlighted_service().is_empty() {
-        format!("{} free", format_memory(free_memory(node)))
+        format!("{} unreserved", format_memory(unreserved_memory(node)))
     } else {
         format_task_count(node.of_service)
     };

@@ -100,7 +100,12 @@ fn problems() -> Vec<v1::Problem> {
 }
 
 fn share(service: &str, tasks: u32, gib: u64) -> v1::node_summary::Share {
-    v1::node_summary::Share { service: service.to_owned(), tasks, reserved: memory(gib), is_bad: false }
+    v1::node_summary::Share {
+        service: service.to_owned(),
+        tasks,
+        reserved: memory(gib),
+        ..Default::default()
+    }
 }
 
 fn nodes() -> Vec<v1::NodeSummary> {
