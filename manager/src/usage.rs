@@ -103,15 +103,17 @@ impl UsageStore {
         tables.hosts.get(&node).filter(|(at, _)| now.since(*at) < REPORT_TTL).map(|(_, usage)| usage.clone())
     }
 
-    /// Returns the bytes per task of each service in the node's current report.
-    pub fn mean_task_memory(&self, node: NodeId, now: Timestamp) -> BTreeMap<ServiceId, u64> {
+    /// Returns the use of each service in the node's current report.
+    pub fn services_on(&self, node: NodeId, now: Timestamp) -> BTreeMap<ServiceId, Usage> {
         let tables = self.0.lock();
         let report = tables.reports.get(&node).filter(|it| now.since(it.at) < REPORT_TTL);
-        report
-            .iter()
-            .flat_map(|it| &it.services)
-            .filter_map(|(id, it)| Some((*id, it.memory_bytes.checked_div(it.tasks.into())?)))
-            .collect()
+        report.iter().flat_map(|it| &it.services).copied().collect()
+    }
+
+    /// Returns the bytes per task of each service in the node's current report.
+    pub fn mean_task_memory(&self, node: NodeId, now: Timestamp) -> BTreeMap<ServiceId, u64> {
+        let services = self.services_on(node, now).into_iter();
+        services.filter_map(|(id, it)| Some((id, it.memory_bytes.checked_div(it.tasks.into())?))).collect()
     }
 
     pub fn totals(&self, now: Timestamp) -> UsageTotals {

@@ -1,5 +1,6 @@
 //! The `Overview` gRPC service: the cluster's status summary, and explanations of single objects.
 
+use std::cell::LazyCell;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -220,7 +221,7 @@ fn wire_overview(operations: &Operations, view: &OverviewView) -> v1::ClusterOve
         notices: announced_notices.iter().chain(notices).map(wire_problem).collect(),
         under_way: activities.iter().map(wire_activity).collect(),
         services: services.iter().map(wire_service).collect(),
-        nodes: nodes.iter().map(|node| wire_node(operations, node, of_service(node))).collect(),
+        nodes: nodes.iter().map(|node| wire_node(operations, node, services, of_service(node))).collect(),
         largest_free: largest_free_resources.to_wire(),
     }
 }
@@ -292,16 +293,30 @@ fn wire_service(glance: &ServiceOverview) -> v1::ServiceSummary {
     }
 }
 
-fn wire_node(operations: &Operations, glance: &NodeOverview, of_service: u32) -> v1::NodeSummary {
+fn wire_node(
+    operations: &Operations,
+    glance: &NodeOverview,
+    services: &[ServiceOverview],
+    of_service: u32,
+) -> v1::NodeSummary {
     let v1::Node {
         id, spec, engine, state, state_since, state_message, manager_status, reserved, tasks, ..
     } = views::wire_node(&glance.view);
     let engine = engine.unwrap_or_default();
+    // Large clusters list no shares, and so need no measurements.
+    let measured =
+        LazyCell::new(|| operations.usage.services_on(glance.view.node.id, operations.engine.clock().now()));
+    let used_by = |name: &str| {
+        let index = services.binary_search_by(|it| it.summary.name.as_str().cmp(name)).ok()?;
+        let used = measured.get(&services[index].summary.id.parse::<swarm_model::ServiceId>().ok()?)?;
+        Some(v1::Resources { cpu_nanos: used.cpu_nanos, memory_bytes: used.memory_bytes })
+    };
     let share = |share: &swarm_manager_core::api::ServiceUsage| v1::node_summary::Share {
         service: share.service.clone(),
         tasks: share.task_count,
         reserved: share.reserved.to_wire(),
         is_bad: share.has_failure,
+        used: used_by(&share.service),
     };
     v1::NodeSummary {
         id,

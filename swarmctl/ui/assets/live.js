@@ -118,7 +118,7 @@ document.addEventListener("submit", async event => {
   }
 });
 
-// The line at the bottom: what to type for what is pointed at. Parts of nodes that lead to the same service light up.
+// The line at the bottom: what to type for what is pointed at. Parts of nodes that lead to the same application light up.
 const type = one("#type");
 const typed = {
   service: name => `swarmctl service ps ${name}`,
@@ -132,7 +132,7 @@ function point(event) {
   const [, kind, name] = target?.getAttribute("href")?.match(/^\/(\w+)\/([\w.-]+)$/) || [];
   const command = target?.matches(".cmd") ? one("code", target).textContent : target?.value;
   type.textContent = command || typed[kind]?.(name) || type.dataset.page;
-  all(".bar a").forEach(part => part.classList.toggle("here", kind === "service" && part.pathname === target.pathname));
+  all(".bar a").forEach(part => part.classList.toggle("here", kind !== undefined && part.pathname === target.pathname));
 }
 document.addEventListener("pointerover", point);
 document.addEventListener("focusin", point);
@@ -198,7 +198,7 @@ function walk(key) {
 
 document.addEventListener("keydown", event => {
   if (event.target.matches("input, select") || event.ctrlKey || event.metaKey || event.altKey) return;
-  const items = all(".problem h2 a, #unwell a, .found a, .counts a, .nodes li > :first-child a, .stacks li > a, tbody th a, .list a");
+  const items = all(".problem h2 a, #unwell a, .found a, .counts a, .nodes li > :first-child a, tbody th a, .list a");
   const at = items.indexOf(document.activeElement);
   const keys = {
     "/": () => box.focus(),

@@ -95,13 +95,6 @@ impl ClusterWatcher {
         self.query(client.explain(request)).await
     }
 
-    /// Returns a stack's revisions, oldest first, or `None` if no manager responds or the stack does not exist.
-    pub async fn revisions(&self, stack: &str) -> Option<Vec<v1::stack::Revision>> {
-        let mut stacks = v1::stacks_client::StacksClient::new(self.channel.clone());
-        let stack = self.query(stacks.get(v1::GetStackRequest { name: stack.to_owned() })).await.ok()?;
-        Some(stack.revisions)
-    }
-
     /// Returns the command that joins a worker, or `None` if the operator lacks permission or no manager responds.
     pub async fn join_command(&self) -> Option<String> {
         let mut clusters = v1::clusters_client::ClustersClient::new(self.channel.clone());

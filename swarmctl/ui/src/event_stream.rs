@@ -30,6 +30,8 @@ const MIN_EVENT_INTERVAL: Duration = Duration::from_millis(250);
 const LOG_TAIL_LINES: u64 = 50;
 /// The maximum number of log lines in one event. A page keeps a thousand lines.
 const MAX_LINES_PER_EVENT: usize = 1_000;
+/// The maximum number of received lines from which the newest are chosen for one event.
+const MAX_BATCH_LINES: usize = 50_000;
 const MAX_LINE_BYTES: usize = 4_096;
 
 /// Streams updates to a tab until it disconnects, or until `evicted` signals that a newer tab needs the connection.
@@ -104,26 +106,44 @@ fn encode_event(name: &str, data: &str) -> Bytes {
 
 /// Returns the request for the logs of the displayed object, or `None` if the object has no logs.
 fn log_subscription(subject: &v1::Subject, view: &View) -> Option<v1::SubscribeLogsRequest> {
-    let (service_id, task_id) = match subject.kind() {
-        ObjectKind::Stack => return None,
-        _ if !view.log_task_id.is_empty() => (String::new(), view.log_task_id.clone()),
-        ObjectKind::Service => (subject.id.clone(), String::new()),
-        ObjectKind::Task => (String::new(), subject.id.clone()),
+    let mut request =
+        v1::SubscribeLogsRequest { follow: true, tail: Some(LOG_TAIL_LINES), ..Default::default() };
+    match subject.kind() {
+        ObjectKind::Stack => {
+            request.stack.clone_from(&subject.name);
+            request.set_source(v1::LogSource::Output);
+        }
+        _ if !view.log_task_id.is_empty() => request.task_id.clone_from(&view.log_task_id),
+        ObjectKind::Service => request.service_id.clone_from(&subject.id),
+        ObjectKind::Task => request.task_id.clone_from(&subject.id),
         _ => return None,
-    };
-    let tail = Some(LOG_TAIL_LINES);
-    Some(v1::SubscribeLogsRequest { service_id, task_id, follow: true, tail, ..Default::default() })
+    }
+    Some(request)
 }
 
 /// Streams log lines to a tab. A failed subscription resumes after the last received line.
 async fn follow_logs(site: Arc<Dashboard>, mut request: v1::SubscribeLogsRequest, out: mpsc::Sender<Bytes>) {
     let cleared = out.send(encode_event("put", &empty_logs().0)).await;
+    let mut was_failing = false;
     while cleared.is_ok() && !out.is_closed() {
-        if let Ok(mut stream) = site.cluster.logs(request.clone()).await {
+        let subscription = site.cluster.logs(request.clone()).await;
+        if !was_failing && let Err(error) = &subscription {
+            let notice = format!("Cannot follow the logs: {}", error.reason());
+            let _ = out
+                .send(encode_event(
+                    "log",
+                    &render_log_lines(&[v1::LogEntry { notice, ..Default::default() }]).0,
+                ))
+                .await;
+        }
+        was_failing = subscription.is_err();
+        if let Ok(mut stream) = subscription {
             while let Ok(Some(first)) = stream.message().await {
                 let mut entries = vec![first];
                 let end = Instant::now() + MIN_EVENT_INTERVAL;
-                while let Ok(Ok(Some(entry))) = timeout_at(end, stream.message()).await {
+                while entries.len() < MAX_BATCH_LINES
+                    && let Ok(Ok(Some(entry))) = timeout_at(end, stream.message()).await
+                {
                     entries.push(entry);
                 }
                 entries.sort_by_key(|entry| entry.at);

@@ -30,7 +30,7 @@ use crate::shared_state::{Dashboard, TabState};
 use crate::terminal::{self, Terminals};
 use crate::view::{View, query_value};
 
-const STYLE: &str = include_str!("../assets/style.css");
+const STYLE: &str = concat!(include_str!("../assets/style.css"), include_str!("../assets/applications.css"));
 const SCRIPT: &str = include_str!("../assets/live.js");
 
 const CSS: &str = "text/css; charset=utf-8";

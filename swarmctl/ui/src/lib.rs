@@ -5,9 +5,11 @@
 #![forbid(unsafe_code)]
 
 mod access;
+mod applications;
 mod cluster_watch;
 mod connection_owner;
 mod event_stream;
+mod failure_logs;
 mod http_server;
 mod parts;
 mod polled;

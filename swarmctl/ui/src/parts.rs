@@ -1,14 +1,17 @@
 //! The components of screens: small functions that render cluster state as HTML. `maud` escapes all text.
 
 mod actions;
+mod applications;
+mod backups;
 mod command;
+mod definition;
 mod dependency_graph;
 mod events;
 mod listing;
+mod node_bar;
 mod nodes;
 mod plot;
 mod problems;
-mod services;
 mod slots;
 mod tasks;
 mod timeline;
@@ -24,14 +27,16 @@ use swarm_proto::v1::ObjectKind;
 use crate::text::Clock;
 use crate::view::{View, object_url};
 
-pub use actions::{log_search_form, rollback_link, service_actions, service_revisions};
+pub use actions::{log_search_form, rollback_link, service_actions, service_revisions, stack_actions};
+pub use applications::{application_facts, application_list, health_label};
+pub use backups::backup_status;
 pub use command::{command_line, copyable_command, runnable_command};
+pub use definition::stack_definition;
 pub use dependency_graph::render_graph;
 pub use events::{latest_changes, render_history};
 pub use listing::{marked, object_table, query_status, service_links};
-pub use nodes::{node_grid, node_rows, reservation_summary, task_distribution};
-pub use problems::{SeenProblems, notice_list, operations_in_progress, problem_list};
-pub use services::service_list;
+pub use nodes::{node_grid, node_rows, task_distribution, usage_summary};
+pub use problems::{SeenProblems, failure_log, notice_list, operations_in_progress, problem_list};
 pub use slots::{compact_slots, numbered_slots, replica_summary};
 pub use tasks::task_table;
 pub use timeline::version_timeline;

@@ -9,6 +9,8 @@ use tokio::time::timeout;
 
 use crate::cluster_watch::QueryError;
 
+/// How long lists of objects are cached, unless the dashboard runs a command.
+pub const LIST_MAX_AGE: Duration = Duration::from_secs(2);
 /// How long a page waits for a query that it has started. A later update of the page shows a slower result.
 const RESULT_TIMEOUT: Duration = Duration::from_millis(500);
 

@@ -1,4 +1,4 @@
-//! Queries for the objects that the cluster overview does not contain: volumes, backups, routes, images and secrets.
+//! Queries for the objects that the cluster overview does not contain, such as stacks, volumes and routes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -64,8 +64,7 @@ pub async fn images(cluster: ClusterWatcher) -> Result<Vec<ListedImage>, QueryEr
     let mut client =
         v1::images_client::ImagesClient::new(cluster.channel()).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let stored = cluster.query(client.list(v1::ListImagesRequest::default())).await?.images;
-    let mut client = services_client(&cluster);
-    let services = cluster.query(client.list(v1::ListServicesRequest::default())).await?.services;
+    let services = services(cluster).await?;
     let listed = |name: &str, digest: &str| {
         let name = name
             .strip_prefix("docker.io/library/")
@@ -85,6 +84,26 @@ pub async fn images(cluster: ClusterWatcher) -> Result<Vec<ListedImage>, QueryEr
         }
     }
     Ok(images.into_values().collect())
+}
+
+/// Returns the services by name.
+pub async fn services(cluster: ClusterWatcher) -> Result<Vec<v1::Service>, QueryError> {
+    let mut client = services_client(&cluster);
+    let mut services = cluster.query(client.list(v1::ListServicesRequest::default())).await?.services;
+    services.sort_by(|one, other| one.name().cmp(other.name()));
+    Ok(services)
+}
+
+/// Returns the stacks without their revisions.
+pub async fn stacks(cluster: ClusterWatcher) -> Result<Vec<v1::Stack>, QueryError> {
+    let mut client =
+        v1::stacks_client::StacksClient::new(cluster.channel()).max_decoding_message_size(MAX_MESSAGE_BYTES);
+    Ok(cluster.query(client.list(v1::ListStacksRequest {})).await?.stacks)
+}
+
+pub async fn stack(cluster: ClusterWatcher, name: String) -> Result<v1::Stack, QueryError> {
+    let mut client = v1::stacks_client::StacksClient::new(cluster.channel());
+    cluster.query(client.get(v1::GetStackRequest { name })).await
 }
 
 /// Returns a service's revisions, oldest first.

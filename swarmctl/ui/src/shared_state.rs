@@ -9,9 +9,11 @@ use swarm_proto::v1;
 use swarm_proto::v1::ObjectKind;
 use tokio::sync::oneshot;
 
+use crate::applications::{Application, ApplicationDetails, ApplicationSources};
 use crate::cluster_watch::{ClusterSnapshot, ClusterWatcher, QueryError};
+use crate::failure_logs::{self, FailureLogs};
 use crate::parts::{AccessLevel, LiveElements, RenderContext, SeenProblems};
-use crate::polled::{Fetched, Polled};
+use crate::polled::{Fetched, LIST_MAX_AGE, Polled};
 use crate::queries::{self, ListedImage};
 use crate::run_command::CommandRunner;
 use crate::screens::{
@@ -26,10 +28,10 @@ use crate::view::{ScreenKind, View};
 const MAX_EVENT_STREAMS: usize = 4;
 /// How long an object's details are cached. A tab refreshes about once per second, and after each change.
 const EXPLANATION_MAX_AGE: Duration = Duration::from_millis(200);
-/// How long lists of objects are cached, unless the dashboard runs a command.
-const LIST_MAX_AGE: Duration = Duration::from_secs(2);
 /// Like `LIST_MAX_AGE`, for backups. Object stores charge for each listing.
 const BACKUPS_MAX_AGE: Duration = Duration::from_secs(60);
+/// The maximum number of problems on a page whose logs are fetched. Each takes a request to a node.
+const MAX_PROBLEMS_WITH_LOGS: usize = 10;
 
 pub struct Dashboard {
     /// The cluster's display name.
@@ -44,6 +46,7 @@ pub struct Dashboard {
 /// The objects that the overview does not contain. They are fetched only while a page or a search needs them.
 #[derive(Default)]
 pub struct ObjectLists {
+    applications: ApplicationSources,
     volumes: Polled<Vec<v1::Volume>>,
     capacity: Polled<Vec<v1::CapacityReport>>,
     routes: Polled<Vec<v1::ListedRoute>>,
@@ -57,8 +60,9 @@ pub struct TabState {
     /// Whether the cluster had no services when the tab was opened.
     opened_without_services: Option<bool>,
     explanation: Option<(Instant, v1::Explanation)>,
-    /// The revisions of the stack that the tab shows.
-    revisions: Vec<v1::stack::Revision>,
+    /// The stack that the tab shows, with its revisions.
+    stack: Option<v1::Stack>,
+    failure_logs: Polled<FailureLogs>,
     service_revisions: Polled<Vec<v1::ServiceRevision>>,
     backups: Polled<Vec<v1::Backup>>,
 }
@@ -178,7 +182,10 @@ impl Dashboard {
                 } else {
                     None
                 };
-                overview_screen(&ctx, live, &tab.seen_problems, first.as_ref())
+                let (details, logs) =
+                    tokio::join!(self.application_details(&ctx), self.failure_logs(&ctx, tab, |_| true));
+                tab.seen_problems.logs = logs;
+                overview_screen(&ctx, live, &tab.seen_problems, &details, first.as_ref())
             }
             ScreenKind::Nodes if view.selected_service.is_empty() => nodes_screen(&ctx, live),
             ScreenKind::Nodes => match self.cluster.service_overview(&view.selected_service).await {
@@ -213,18 +220,62 @@ impl Dashboard {
                 }
                 let Some((_, explanation)) = &tab.explanation else { return no_data_screen(live, snapshot) };
                 match kind {
-                    ObjectKind::Stack => {
-                        stack_screen(&ctx, live, &tab.seen_problems, name, explanation, &tab.revisions)
-                    }
+                    ObjectKind::Stack => self.render_stack(&ctx, live, tab, name).await,
                     ObjectKind::Service => {
                         let query = |cluster| queries::service_revisions(cluster, name.clone());
                         let revisions = self.poll(&tab.service_revisions, query).await;
+                        // The screen itself shows the lines that came with the explanation.
+                        let lacks_lines = |it: &v1::Problem| {
+                            explanation.last_words.is_empty() && it.subject == explanation.subject
+                        };
+                        tab.seen_problems.logs = self.failure_logs(&ctx, tab, lacks_lines).await;
                         object_screen(&ctx, live, &tab.seen_problems, explanation, &revisions)
                     }
                     _ => object_screen(&ctx, live, &tab.seen_problems, explanation, &Fetched::default()),
                 }
             }
         }
+    }
+
+    async fn application_details(&self, ctx: &RenderContext<'_>) -> ApplicationDetails {
+        let version =
+            ctx.events.front().map_or(0, |it| it.time).wrapping_add(self.runner.finished_commands());
+        let volumes = self.poll(&self.lists.volumes, queries::volumes);
+        self.lists.applications.get(&self.cluster, version, volumes).await
+    }
+
+    async fn failure_logs(
+        &self,
+        ctx: &RenderContext<'_>,
+        tab: &TabState,
+        is_shown: impl Fn(&v1::Problem) -> bool,
+    ) -> Fetched<FailureLogs> {
+        let problems: Vec<_> = ctx
+            .overview
+            .problems
+            .iter()
+            .filter(|it| is_shown(it))
+            .filter_map(|it| Some((it.id.clone(), it.subject.clone()?)))
+            .filter(|(_, subject)| matches!(subject.kind(), ObjectKind::Service | ObjectKind::Stack))
+            .take(MAX_PROBLEMS_WITH_LOGS)
+            .collect();
+        // A new problem does not wait for the cache to expire.
+        let version = problems.len() as u64;
+        tab.failure_logs.get(LIST_MAX_AGE, version, failure_logs::fetch(self.cluster.clone(), problems)).await
+    }
+
+    async fn render_stack(
+        &self,
+        ctx: &RenderContext<'_>,
+        live: &mut LiveElements,
+        tab: &mut TabState,
+        name: &str,
+    ) -> Screen {
+        let application = Application::of_stack(ctx.overview, name, tab.stack.as_ref());
+        let logs = self.failure_logs(ctx, tab, |it| application.has_problem(it));
+        let (details, logs) = tokio::join!(self.application_details(ctx), logs);
+        tab.seen_problems.logs = logs;
+        stack_screen(ctx, live, &tab.seen_problems, &application, &details)
     }
 
     async fn render_volume(
@@ -270,9 +321,9 @@ impl Dashboard {
         };
         if kind == ObjectKind::Stack
             && result.is_ok()
-            && let Some(revisions) = self.cluster.revisions(name).await
+            && let Ok(stack) = queries::stack(self.cluster.clone(), name.to_owned()).await
         {
-            tab.revisions = revisions;
+            tab.stack = Some(stack);
         }
         let explanation = match result {
             Ok(explanation) => explanation,

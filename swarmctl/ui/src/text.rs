@@ -58,11 +58,11 @@ fn timestamp(micros: u64) -> Option<Timestamp> {
 }
 
 /// Formats a size, e.g. `14 GiB`, `1.5 GiB` or `512 MiB`.
-#[expect(clippy::cast_precision_loss, reason = "two digits are shown")]
+#[expect(clippy::cast_precision_loss, reason = "three digits are shown")]
 pub fn format_memory(bytes: u64) -> String {
     let (unit, size) = if bytes >= 1 << 30 { ("GiB", 1u64 << 30) } else { ("MiB", 1 << 20) };
     let value = bytes as f64 / size as f64;
-    if value < 10.0 && unit == "GiB" {
+    if value < 100.0 && unit == "GiB" {
         format!("{} {unit}", (value * 10.0).floor() / 10.0)
     } else {
         format!("{} {unit}", value.floor())
@@ -82,8 +82,8 @@ pub fn format_interval(milliseconds: u64) -> String {
 /// Formats billionths of a CPU, e.g. as `3.5 CPUs`.
 #[expect(clippy::cast_precision_loss, reason = "two digits are shown")]
 pub fn format_cpus(nanos: u64) -> String {
-    let value = (nanos as f64 / 1e8).floor() / 10.0;
-    format!("{value} CPU{}", if (value - 1.0).abs() < 0.01 { "" } else { "s" })
+    let value = (nanos as f64 / 1e7).floor() / 100.0;
+    format!("{value} CPU{}", if (value - 1.0).abs() < 0.001 { "" } else { "s" })
 }
 
 /// Formats a number with thousands separators, e.g. `18,240`.
@@ -111,6 +111,18 @@ pub fn sanitize(text: &str) -> String {
         .chars()
         .filter(|c| *c == '\t' || *c == '\n' || !(c.is_control() || is_bidi_control(*c)))
         .collect()
+}
+
+/// Like [`sanitize`], for a list of changed fields. The managers hide variables and commands in it, but not labels and
+/// log options. The end of a value is not marked, so the text ends before the first such value.
+pub fn sanitize_changes(text: &str) -> String {
+    const FREE_TEXT_FIELDS: [&str; 3] = ["label.", "container-label.", "log-opt."];
+    let text = sanitize(text).replace(" -> ", " → ");
+    let words: Vec<&str> = text.split(' ').collect();
+    match words.iter().position(|word| FREE_TEXT_FIELDS.iter().any(|field| word.starts_with(field))) {
+        Some(at) => format!("{} …", words[..=at].join(" ")),
+        None => text,
+    }
 }
 
 /// Whether a command has no control or bidirectional characters, and therefore displays exactly as it runs.

@@ -30,18 +30,31 @@ pub enum Action {
     Scale,
     RollBackService,
     RollBackStack,
+    StopStack,
+    StartStack,
+    UndoDeployment,
     BackUp,
     ListBackups,
 }
 
 impl Action {
-    const ALL: [Self; 5] =
-        [Self::Scale, Self::RollBackService, Self::RollBackStack, Self::BackUp, Self::ListBackups];
+    const ALL: [Self; 8] = [
+        Self::Scale,
+        Self::RollBackService,
+        Self::RollBackStack,
+        Self::StopStack,
+        Self::StartStack,
+        Self::UndoDeployment,
+        Self::BackUp,
+        Self::ListBackups,
+    ];
 
     pub fn object_kind(self) -> ObjectKind {
         match self {
             Self::Scale | Self::RollBackService => ObjectKind::Service,
-            Self::RollBackStack => ObjectKind::Stack,
+            Self::RollBackStack | Self::StopStack | Self::StartStack | Self::UndoDeployment => {
+                ObjectKind::Stack
+            }
             Self::BackUp | Self::ListBackups => ObjectKind::Volume,
         }
     }
@@ -50,6 +63,9 @@ impl Action {
         match self {
             Self::Scale => "scale",
             Self::RollBackService | Self::RollBackStack => "rollback",
+            Self::StopStack => "stop",
+            Self::StartStack => "start",
+            Self::UndoDeployment => "undo",
             Self::BackUp => "backup",
             Self::ListBackups => "backups",
         }

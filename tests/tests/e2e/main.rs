@@ -75,6 +75,7 @@ mod task_access;
 mod text_files;
 mod traffic;
 mod ui;
+mod ui_applications;
 mod ui_terminal;
 mod unregistered_volumes;
 mod up;

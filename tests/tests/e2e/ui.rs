@@ -6,6 +6,7 @@ use std::net::{Ipv4Addr, TcpListener};
 use rustix::process::Signal;
 use swarm_tests::e2e::{Browser, Cluster, Laptop, UiServer, demo_image, ensure, eventually, signal};
 
+use crate::ui_applications::{check_applications, check_first_crash, check_limited_operators};
 use crate::ui_terminal::{check_reader_has_no_shell, check_shell};
 
 #[test]
@@ -104,6 +105,8 @@ fn the_ui_follows_a_growing_cluster_and_restricts_readers_and_other_websites() {
     ));
     let query = "document.querySelector('[name=run]') === null";
     assert_eq!(browser.evaluate(query), true, "a reader runs nothing");
+    // This check comes late, because an agent needs two samples of a task before it reports the task's use.
+    wait_text(&mut browser, ".shares span:has([href='/stack/shop'])", "iB");
     browser.screenshot("not-allowed");
     check_reader_has_no_shell(&mut browser, readers.origin());
     cluster.ctl_ok("stack rm shop");
@@ -139,16 +142,25 @@ fn every_page_and_action_works_by_keyboard() {
 
     check_backups(&mut browser, &cluster);
     check_stack_actions(&mut browser, &cluster, page.origin());
+    check_applications(&mut browser, &cluster, page.origin());
     check_service_actions(&mut browser, &cluster, page.origin());
-    let screens = [("/volume/shop_data", "volume"), ("/volumes", "volumes"), ("/routes", "routes")];
+    check_first_crash(&mut browser, &cluster, page.origin());
+    let screens = [
+        ("/", "applications"),
+        ("/stack/shop", "shop"),
+        ("/volume/shop_data", "volume"),
+        ("/volumes", "volumes"),
+        ("/routes", "routes"),
+    ];
     check_no_overflow(&mut browser, page.origin(), &screens);
     assert_eq!(browser.page_errors(), Vec::<serde_json::Value>::new());
-    cluster.ctl_ok("stack rm shop");
+    check_limited_operators(&mut browser, &cluster);
+    cluster.ctl_ok("stack rm shop crash");
     cluster.finish();
 }
 
 /// Deploys a service that logs `<b>version VERSION`.
-fn deploy_shop(cluster: &Cluster, version: &str) {
+pub fn deploy_shop(cluster: &Cluster, version: &str) {
     let file = format!(
         "services:
   db:
@@ -227,7 +239,7 @@ fn check_service_actions(browser: &mut Browser, cluster: &Cluster, origin: &str)
     cluster.wait_running("shop_db", 0);
 }
 
-fn wait_text(browser: &mut Browser, selector: &str, text: &str) {
+pub fn wait_text(browser: &mut Browser, selector: &str, text: &str) {
     browser.wait(&format!("document.querySelector({selector:?})?.textContent.includes({text:?})"));
 }
 
@@ -254,7 +266,7 @@ fn leave_page(browser: &mut Browser) {
     browser.wait("!window.isOld");
 }
 
-fn follow(browser: &mut Browser, selector: &str, path: &str) {
+pub fn follow(browser: &mut Browser, selector: &str, path: &str) {
     focus(browser, selector);
     leave_page(browser);
     browser.wait(&format!("location.pathname === {path:?}"));
@@ -278,7 +290,7 @@ fn search_logs(browser: &mut Browser, pattern: &str, expected: &str) {
 }
 
 /// Runs the command inside the element `within`, and waits for `output`.
-fn confirm(browser: &mut Browser, within: &str, output: &str) {
+pub fn confirm(browser: &mut Browser, within: &str, output: &str) {
     focus(browser, &format!("{within} [name=run]"));
     browser.press("Enter");
     browser.wait("document.activeElement.textContent === 'Yes, run'");

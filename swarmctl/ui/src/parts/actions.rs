@@ -3,10 +3,12 @@
 
 use maud::{Markup, html};
 use swarm_proto::v1;
+use swarm_proto::v1::stack::revision::Outcome;
 
 use super::{AccessLevel, RenderContext, command_line, query_status, runnable_command};
+use crate::applications::Application;
 use crate::polled::Fetched;
-use crate::text::sanitize;
+use crate::text::{sanitize, sanitize_changes};
 use crate::view::{Action, LogScope};
 
 /// The choices of how far back a log search goes: the value of `--since`, and its label.
@@ -31,6 +33,30 @@ pub fn service_actions(ctx: &RenderContext<'_>, service: Option<&v1::ServiceSumm
     }
 }
 
+/// Renders the actions that would change the stack. The managers send a scoped operator only the stacks of the scope.
+pub fn stack_actions(ctx: &RenderContext<'_>, application: &Application<'_>) -> Markup {
+    let stopped = application.stopped_services();
+    let revisions = application.stack.and_then(|it| it.revisions.split_last());
+    let can_undo = revisions.is_some_and(|(last, earlier)| {
+        !last.is_automatic_rollback
+            && earlier
+                .iter()
+                .any(|it| !matches!(it.outcome(), Outcome::Failed | Outcome::SupersededDuringCanary))
+    });
+    let actions = [
+        (Action::StartStack, "Start…", stopped > 0),
+        (Action::StopStack, "Stop…", stopped < application.services.len()),
+        (Action::UndoDeployment, "Undo last deployment…", can_undo),
+    ];
+    html! {
+        div.buttons #actions {
+            @for (action, title, applies) in actions {
+                @if applies && ctx.access_level == AccessLevel::RunCommands { a href=(action.url(application.name)) { (title) } }
+            }
+        }
+    }
+}
+
 pub fn service_revisions(
     ctx: &RenderContext<'_>,
     name: &str,
@@ -46,7 +72,7 @@ pub fn service_revisions(
                         span.soft { "Revision " (revision.number) }
                         span {
                             @if revision.changes.is_empty() { "image " (sanitize(&revision.image)) }
-                            @else { (sanitize(&revision.changes.join(", "))) }
+                            @else { (revision.changes.iter().map(|it| sanitize_changes(it)).collect::<Vec<_>>().join(", ")) }
                             @if revision.is_current { span.soft { " (current)" } }
                             @else { (rollback_link(ctx, Action::RollBackService, name, revision.number)) }
                         }

@@ -6,7 +6,7 @@ use swarm_proto::v1::{ObjectKind, TaskState};
 use swarm_proto::{legacy, v1};
 
 use super::{LiveElements, RenderContext, object_link};
-use crate::text::sanitize;
+use crate::text::{sanitize, sanitize_changes};
 
 const MAX_LATEST_CHANGES: usize = 7;
 const MAX_HISTORY_LINES: usize = 20;
@@ -75,7 +75,12 @@ fn is_noteworthy(event: &v1::Event) -> bool {
 
 /// Returns the text that follows the object's name, e.g. `: image 2.14.0 → 2.15.0` or ` created: image nginx:1`.
 pub fn describe_event(event: &v1::Event, colon: &str) -> String {
-    let difference = sanitize(&legacy::event_details(event).brief);
+    let brief = legacy::event_details(event).brief;
+    let difference = match event.kind() {
+        ObjectKind::Stack => sanitize_changes(&legacy::without_service_revision(&brief)),
+        ObjectKind::Service => sanitize_changes(&brief),
+        _ => sanitize(&brief),
+    };
     let is_task_end = event.verb() == Verb::Finish && event.kind() == ObjectKind::Task;
     let verb = match event.verb() {
         Verb::Update

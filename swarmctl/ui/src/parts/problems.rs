@@ -3,37 +3,50 @@
 use std::collections::{HashMap, HashSet};
 
 use maud::{Markup, html};
-use swarm_proto::v1;
 use swarm_proto::v1::ObjectKind;
+use swarm_proto::{legacy, v1};
 
 use super::{
     LiveElements, RenderContext, StatusMark, copyable_command, numbered_slots, runnable_command, subject_link,
 };
-use crate::text::{pluralize, sanitize};
+use crate::failure_logs::FailureLogs;
+use crate::polled::Fetched;
+use crate::text::{pluralize, sanitize, sanitize_changes};
 
 const MAX_RESOLVED_PROBLEMS: usize = 20;
 const MAX_LISTED_OPERATIONS: usize = 5;
 
 /// The problems that a tab has shown, in a stable order so that the list does not move while the user reads it.
 #[derive(Debug, Default)]
-pub struct SeenProblems(Vec<v1::Problem>);
+pub struct SeenProblems {
+    problems: Vec<v1::Problem>,
+    pub logs: Fetched<FailureLogs>,
+}
 
 impl SeenProblems {
+    fn log_lines(&self, problem: &v1::Problem) -> &[String] {
+        self.logs.value.as_ref().and_then(|logs| logs.get(&problem.id)).map_or(&[], Vec::as_slice)
+    }
+
     /// Merges in the current problems: known ones keep their position, new ones are appended, resolved ones stay.
     pub fn update(&mut self, now: &[v1::Problem]) {
         let positions: HashMap<String, usize> =
-            self.0.iter().enumerate().map(|(at, seen)| (seen.id.clone(), at)).collect();
+            self.problems.iter().enumerate().map(|(at, seen)| (seen.id.clone(), at)).collect();
         for problem in now {
             match positions.get(&problem.id) {
-                Some(at) => self.0[*at].clone_from(problem),
-                None => self.0.push(problem.clone()),
+                Some(at) => self.problems[*at].clone_from(problem),
+                None => self.problems.push(problem.clone()),
             }
         }
         let current: HashSet<&str> = now.iter().map(|problem| problem.id.as_str()).collect();
         let is_resolved = |seen: &v1::Problem| !current.contains(seen.id.as_str());
-        let mut excess =
-            self.0.iter().filter(|seen| is_resolved(seen)).count().saturating_sub(MAX_RESOLVED_PROBLEMS);
-        self.0.retain(|seen| {
+        let mut excess = self
+            .problems
+            .iter()
+            .filter(|seen| is_resolved(seen))
+            .count()
+            .saturating_sub(MAX_RESOLVED_PROBLEMS);
+        self.problems.retain(|seen| {
             let is_dropped = excess > 0 && is_resolved(seen);
             excess -= usize::from(is_dropped);
             !is_dropped
@@ -47,11 +60,11 @@ pub fn problem_list(
     seen: &SeenProblems,
     about: impl Fn(&v1::Problem) -> bool,
 ) -> Markup {
-    let all: Vec<&v1::Problem> = seen.0.iter().filter(|problem| about(problem)).collect();
+    let all: Vec<&v1::Problem> = seen.problems.iter().filter(|problem| about(problem)).collect();
     let more = all.len().saturating_sub(ctx.view.max_problems);
     live.register(html! {
         ol.column #problems hidden[all.is_empty()] {
-            @for problem in all.iter().take(ctx.view.max_problems) { (render_problem(ctx, problem)) }
+            @for problem in all.iter().take(ctx.view.max_problems) { (render_problem(ctx, problem, seen.log_lines(problem))) }
             @if more > 0 { li.problem #more { a href="?problems=all" { "and " (more) " more" } } }
         }
     })
@@ -71,25 +84,40 @@ pub fn notice_list(ctx: &RenderContext<'_>, live: &mut LiveElements) -> Markup {
     })
 }
 
-fn render_problem(ctx: &RenderContext<'_>, problem: &v1::Problem) -> Markup {
+fn render_problem(ctx: &RenderContext<'_>, problem: &v1::Problem, log_lines: &[String]) -> Markup {
     let is_solved = !ctx.overview.problems.iter().any(|now| now.id == problem.id);
     let mark = if is_solved { StatusMark::Healthy } else { StatusMark::from_problems([problem]) };
     let about = problem.subject.clone().unwrap_or_default();
     html! {
         li.problem.solved[is_solved] id={ "problem-" (problem.id) } {
             i class=(mark.class()) {}
-            h2 {
-                (subject_link(&about)) " "
-                @if is_solved { span { "resolved" } } @else {
-                    span { (problem.label()) } " " time { "since " (ctx.clock.format_time(problem.since)) }
+            div {
+                h2 {
+                    (subject_link(&about)) " "
+                    @if is_solved { span { "resolved" } } @else {
+                        span { (problem.label()) } " " time { "since " (ctx.clock.format_time(problem.since)) }
+                    }
                 }
+                p {
+                    (sanitize(&legacy::without_service_revision(&problem.cause)))
+                    @if !problem.change.is_empty() { br; span.soft { (sanitize_changes(&problem.change)) } }
+                    @if !problem.others.is_empty() { br; span.soft { "Also affects " (render_affected(&problem.others)) } }
+                }
+                @if !is_solved { @for (at, remedy) in problem.remedies.iter().enumerate() { (render_remedy(ctx, at, remedy)) } }
             }
-            p {
-                (sanitize(&problem.cause))
-                @if !problem.change.is_empty() { br; span.soft { (sanitize(&problem.change)) } }
-                @if !problem.others.is_empty() { br; span.soft { "Also affects " (render_affected(&problem.others)) } }
+            @if !is_solved { (failure_log(log_lines)) }
+        }
+    }
+}
+
+/// Renders the last log lines of a failed task, if there are any.
+pub fn failure_log(lines: &[String]) -> Markup {
+    html! {
+        @if !lines.is_empty() {
+            figure.failure-log {
+                figcaption { "Last log lines of the most recently failed task" }
+                pre tabindex="0" { @for line in lines { (sanitize(line)) "\n" } }
             }
-            @if !is_solved { @for (at, remedy) in problem.remedies.iter().enumerate() { (render_remedy(ctx, at, remedy)) } }
         }
     }
 }
@@ -155,7 +183,7 @@ mod tests {
     }
 
     fn ids(seen: &SeenProblems) -> Vec<&str> {
-        seen.0.iter().map(|problem| problem.id.as_str()).collect()
+        seen.problems.iter().map(|problem| problem.id.as_str()).collect()
     }
 
     #[test]
@@ -167,6 +195,6 @@ mod tests {
         for number in 0..100 {
             seen.update(&[problem("b"), problem(&number.to_string())]);
         }
-        assert_eq!((seen.0.len(), ids(&seen)[0]), (MAX_RESOLVED_PROBLEMS + 2, "b"));
+        assert_eq!((seen.problems.len(), ids(&seen)[0]), (MAX_RESOLVED_PROBLEMS + 2, "b"));
     }
 }

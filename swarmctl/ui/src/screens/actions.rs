@@ -13,12 +13,28 @@ pub fn action_screen(ctx: &RenderContext<'_>, runner: &CommandRunner, action: Ac
     let line = action_command(ctx.view, action, name);
     let main = html! {
         @match &line {
-            Ok(line) => (command_offer(ctx, runner, line)),
+            Ok(line) => (command_offer(ctx, runner, line, effect(action))),
             Err(reason) => (headline(None, "The form is incomplete or invalid", &html! { (reason) })),
         }
         p { a href=(url) { "Back to " (name) } }
     };
     Screen::titled(ctx, vec![(name.to_owned(), url)], line.unwrap_or_default(), main)
+}
+
+/// Describes the effect of an action whose command does not show it.
+fn effect(action: Action) -> &'static str {
+    match action {
+        Action::StopStack => "All services of the stack stop until you start them. Volumes keep their data.",
+        Action::StartStack => "The stopped and exited services of the stack start, dependencies first.",
+        Action::UndoDeployment => {
+            "The stack returns to the newest earlier revision that succeeded. The data in its volumes is not rolled back."
+        }
+        Action::Scale
+        | Action::RollBackService
+        | Action::RollBackStack
+        | Action::BackUp
+        | Action::ListBackups => "",
+    }
 }
 
 fn action_command(view: &View, action: Action, name: &str) -> Result<String, String> {
@@ -50,6 +66,9 @@ fn action_command(view: &View, action: Action, name: &str) -> Result<String, Str
         Action::Scale => Ok(command_line("service scale", &[], &format!("{name}={}", number("replicas")?))),
         Action::RollBackService => rollback("service rollback"),
         Action::RollBackStack => rollback("stack rollback"),
+        Action::StopStack => Ok(command_line("compose", &[("-p", name.to_owned())], "stop")),
+        Action::StartStack => Ok(command_line("compose", &[("-p", name.to_owned())], "start")),
+        Action::UndoDeployment => Ok(command_line("stack rollback", &[], name)),
         Action::BackUp => with_destination("volume backup", "--to"),
         Action::ListBackups => with_destination("volume backups", "--from"),
     }

@@ -14,7 +14,7 @@ const HALF_CIRCLE_ICON: &str = "M8 1a7 7 0 0 0 0 14z' fill='%230a8ca8";
 
 /// The title and the URL of each page in the navigation.
 pub const PAGES: [(&str, &str); 7] = [
-    ("Overview", "/"),
+    ("Applications", "/"),
     ("Nodes", "/nodes"),
     ("Capacity", "/capacity"),
     ("Volumes", "/volumes"),
@@ -103,7 +103,8 @@ fn header(cluster: &str, snapshot: &ClusterSnapshot, screen: &Screen, live: &mut
     // The page's JavaScript updates this timestamp. Without JavaScript, it shows when the page was rendered.
     let clock = Clock::local();
     let as_of = format!("as of {}", clock.format_seconds(clock.now_micros()));
-    let section = screen.breadcrumbs.first().map_or("/", |(_, address)| address.as_str());
+    let section = screen.breadcrumbs.first().map(|(_, address)| address.as_str());
+    let section = section.filter(|it| PAGES.iter().any(|(_, address)| address == it)).unwrap_or("/");
     html! {
         header {
             nav.where aria-label="Breadcrumb" {

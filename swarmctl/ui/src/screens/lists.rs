@@ -5,10 +5,10 @@ use swarm_proto::v1;
 use swarm_proto::v1::ObjectKind;
 
 use super::Screen;
-use super::volume::{backup_status, copy_locations};
+use super::volume::copy_locations;
 use crate::parts::{
-    LiveElements, RenderContext, StatusMark, copyable_command, headline, marked, object_link, object_table,
-    query_status, service_links,
+    LiveElements, RenderContext, StatusMark, backup_status, copyable_command, headline, marked, object_link,
+    object_table, query_status, service_links,
 };
 use crate::polled::Fetched;
 use crate::queries::ListedImage;

@@ -6,8 +6,8 @@ use swarm_proto::v1::{ObjectKind, Problem, ServiceSummary};
 use super::Screen;
 use super::overview::MAX_NODE_ROWS;
 use crate::parts::{
-    LiveElements, RenderContext, StatusMark, headline, node_grid, node_rows, object_link,
-    reservation_summary, task_distribution,
+    LiveElements, RenderContext, StatusMark, headline, node_grid, node_rows, object_link, task_distribution,
+    usage_summary,
 };
 use crate::text::{format_count, pluralize, sanitize};
 use crate::view::url_encode;
@@ -27,7 +27,7 @@ pub fn nodes_screen(ctx: &RenderContext<'_>, live: &mut LiveElements) -> Screen 
         (live.register(html! {
             div.fleet #nodes {
                 @if ctx.overview.nodes.len() > MAX_NODE_ROWS { (node_grid(ctx)) (render_fullest_disks(ctx)) }
-                @else { section { (reservation_summary(ctx)) (node_rows(ctx, &ctx.overview.nodes)) } }
+                @else { section { (usage_summary(ctx)) (node_rows(ctx, &ctx.overview.nodes)) } }
             }
         }))
     };

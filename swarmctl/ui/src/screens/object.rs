@@ -6,10 +6,10 @@ use swarm_proto::{legacy, v1};
 
 use super::Screen;
 use crate::parts::{
-    LiveElements, RenderContext, SeenProblems, StatusMark, copyable_command, headline, log_search_form,
-    node_rows, numbered_slots, object_link, operations_in_progress, problem_list, render_history,
-    runnable_command, service_actions, service_revisions, short_name, task_table, traffic_plots, usage_plots,
-    version_timeline,
+    LiveElements, RenderContext, SeenProblems, StatusMark, copyable_command, failure_log, headline,
+    log_search_form, node_rows, numbered_slots, object_link, operations_in_progress, problem_list,
+    render_history, runnable_command, service_actions, service_revisions, short_name, task_table,
+    traffic_plots, usage_plots, version_timeline,
 };
 use crate::polled::Fetched;
 use crate::text::{pluralize, sanitize};
@@ -42,6 +42,7 @@ pub fn object_screen(
             section.column {
                 (live.register(headline(Some(status_mark), &explanation.label(), &html! { @if let Some(it) = slots { (numbered_slots(it)) } })))
                 (problem_list(look, live, seen, is_relevant))
+                (live.register(html! { div #words hidden[explanation.last_words.is_empty()] { (failure_log(&explanation.last_words)) } }))
                 (operations_in_progress(look, live, is_in_progress))
                 (live.register(render_exclusions(explanation)))
                 @if kind == ObjectKind::Service {
@@ -61,7 +62,6 @@ pub fn object_screen(
             }))
             (render_history(look, live, &explanation.history))
         }
-        (live.register(failed_task_logs(explanation)))
         @if kind != ObjectKind::Node || !look.view.log_task_id.is_empty() { (logs_section(look, &about)) }
     };
     let command = match kind {
@@ -137,7 +137,7 @@ fn render_facts(ctx: &RenderContext<'_>, explanation: &v1::Explanation) -> Marku
     }
 }
 
-/// Renders a node's reservations, and the command that drains or reactivates the node.
+/// Renders a node's use, and the command that drains or reactivates the node.
 fn node_capacity(ctx: &RenderContext<'_>, about: &v1::Subject) -> Markup {
     let node = ctx.overview.nodes.iter().find(|node| node.id == about.id);
     let is_active = node.is_some_and(|node| node.availability() == NodeAvailability::Active);
@@ -147,15 +147,6 @@ fn node_capacity(ctx: &RenderContext<'_>, about: &v1::Subject) -> Markup {
         section #vessel {
             (node_rows(ctx, node))
             (runnable_command(ctx, before, &format!("swarmctl node update --availability {availability} {}", about.name)))
-        }
-    }
-}
-
-fn failed_task_logs(explanation: &v1::Explanation) -> Markup {
-    html! {
-        section #words hidden[explanation.last_words.is_empty()] {
-            h2 { "Last log lines of the most recently failed task" }
-            pre tabindex="0" { @for line in &explanation.last_words { (sanitize(line)) "\n" } }
         }
     }
 }

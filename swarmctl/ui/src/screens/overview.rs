@@ -1,13 +1,14 @@
-//! The overview screen. For a cluster without services, the screen shows a getting-started checklist.
+//! The first screen: applications, problems and nodes. A cluster without services gets a getting-started checklist.
 
 use maud::{Markup, html};
 use swarm_proto::v1;
 
 use super::Screen;
+use crate::applications::ApplicationDetails;
 use crate::parts::{
-    LiveElements, RenderContext, SeenProblems, StatusMark, copyable_command, headline, latest_changes,
-    node_grid, node_rows, notice_list, operations_in_progress, problem_list, reservation_summary,
-    runnable_command, service_list,
+    LiveElements, RenderContext, SeenProblems, StatusMark, application_list, copyable_command, headline,
+    latest_changes, node_grid, node_rows, notice_list, operations_in_progress, problem_list,
+    runnable_command, usage_summary,
 };
 use crate::text::pluralize;
 
@@ -24,6 +25,7 @@ pub fn overview_screen(
     ctx: &RenderContext<'_>,
     live: &mut LiveElements,
     seen: &SeenProblems,
+    details: &ApplicationDetails,
     checklist: Option<&GettingStarted>,
 ) -> Screen {
     let overview = ctx.overview;
@@ -32,17 +34,14 @@ pub fn overview_screen(
     let main = html! {
         @if let Some(checklist) = checklist { (render_checklist(ctx, live, checklist)) }
         @else {
-            div.split {
-                section.column aria-labelledby="verdict" {
-                    (live.register(headline(Some(status_mark), &overview.verdict, &html! { (overview.detail) })))
-                    (problem_list(ctx, live, seen, |_| true))
-                    (notice_list(ctx, live))
-                }
-                div.column { (operations_in_progress(ctx, live, |_| true)) (latest_changes(ctx, live, |_| true)) }
-            }
+            (live.register(headline(Some(status_mark), &overview.verdict, &html! { (overview.detail) })))
         }
-        (live.register(node_list(ctx)))
-        (service_list(ctx, live))
+        (problem_list(ctx, live, seen, |_| true))
+        (application_list(ctx, live, details))
+        div.split {
+            div.column.stacked { (live.register(node_list(ctx))) (notice_list(ctx, live)) }
+            div.column { (operations_in_progress(ctx, live, |_| true)) (latest_changes(ctx, live, |_| true)) }
+        }
     };
     let name = if number > 0 { number.to_string() } else { String::new() };
     let (breadcrumbs, search_text) = (Vec::new(), String::new());
@@ -54,7 +53,7 @@ fn node_list(ctx: &RenderContext<'_>) -> Markup {
         section #nodes {
             h2 { a href="/nodes" { "Nodes" } }
             @if ctx.overview.nodes.len() > MAX_NODE_ROWS { div.fleet { (node_grid(ctx)) } }
-            @else { (reservation_summary(ctx)) (node_rows(ctx, &ctx.overview.nodes)) }
+            @else { (usage_summary(ctx)) (node_rows(ctx, &ctx.overview.nodes)) }
         }
     }
 }

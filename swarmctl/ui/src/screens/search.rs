@@ -160,7 +160,7 @@ pub fn render_suggestions(found: &[SearchResult]) -> Markup {
 }
 
 /// Asks whether to run a command, or explains why the dashboard cannot run it.
-pub fn command_offer(ctx: &RenderContext<'_>, runner: &CommandRunner, line: &str) -> Markup {
+pub fn command_offer(ctx: &RenderContext<'_>, runner: &CommandRunner, line: &str, effect: &str) -> Markup {
     let obstacle = match runner.parse_arguments(line) {
         Err(reason) => Some(reason),
         Ok(_) if !is_printable(line) => Some("the command contains control characters".to_owned()),
@@ -171,7 +171,7 @@ pub fn command_offer(ctx: &RenderContext<'_>, runner: &CommandRunner, line: &str
     };
     html! {
         @match obstacle {
-            None => { (headline(None, "Run this command?", &html! {})) div { (runnable_command(ctx, "", line)) } },
+            None => { (headline(None, "Run this command?", &html! { (effect) })) div { (runnable_command(ctx, "", line)) } },
             Some(reason) => {
                 (headline(None, "This command cannot run in the dashboard", &html! { (reason) }))
                 div { (copyable_command("", line)) }
@@ -189,7 +189,7 @@ pub fn search_screen(
 ) -> Screen {
     let query = query.trim();
     let main = if query.starts_with("swarmctl") {
-        command_offer(ctx, runner, query)
+        command_offer(ctx, runner, query, "")
     } else {
         let title = if found.is_empty() { "No results" } else { "Search results" };
         html! {

@@ -1,18 +1,19 @@
-//! The screen of a stack, with the dependency graph of its services.
-
-use std::collections::HashSet;
+//! The screen of a stack: its summary, actions, services, live logs, history and definition.
 
 use maud::{Markup, html};
-use swarm_proto::v1;
+use swarm_model::Verb;
 use swarm_proto::v1::{ObjectKind, ServiceSummary};
+use swarm_proto::{legacy, v1};
 
-use super::Screen;
+use super::{Screen, empty_logs};
+use crate::applications::{Application, ApplicationDetails};
 use crate::parts::{
-    LiveElements, RenderContext, SeenProblems, StatusMark, compact_slots, copyable_command, headline,
-    latest_changes, log_search_form, object_link, operations_in_progress, problem_list, render_graph,
-    replica_summary, rollback_link,
+    LiveElements, RenderContext, SeenProblems, StatusMark, application_facts, command_line, compact_slots,
+    copyable_command, headline, health_label, latest_changes, log_search_form, object_link,
+    operations_in_progress, problem_list, render_graph, replica_summary, rollback_link, stack_actions,
+    stack_definition,
 };
-use crate::text::sanitize;
+use crate::text::{sanitize, sanitize_changes};
 use crate::view::{Action, LogScope, url_encode};
 
 /// The list of a large stack consists of this many live elements, so that one change does not resend all services.
@@ -22,44 +23,42 @@ pub fn stack_screen(
     ctx: &RenderContext<'_>,
     live: &mut LiveElements,
     seen: &SeenProblems,
-    name: &str,
-    explanation: &v1::Explanation,
-    revisions: &[v1::stack::Revision],
+    application: &Application<'_>,
+    details: &ApplicationDetails,
 ) -> Screen {
-    let services: Vec<&ServiceSummary> = ctx.overview.services.iter().filter(|it| it.stack == name).collect();
-    let ids: HashSet<&str> = services.iter().map(|it| it.id.as_str()).collect();
-    let names: HashSet<&str> = services.iter().map(|it| it.name.as_str()).collect();
-    let is_in_stack = |subject: &v1::Subject| match subject.kind() {
-        ObjectKind::Service => ids.contains(subject.id.as_str()) || names.contains(subject.name.as_str()),
-        kind => kind == ObjectKind::Stack && subject.name == name,
-    };
-    let is_relevant = |problem: &v1::Problem| problem.subject.iter().chain(&problem.others).any(is_in_stack);
-    let is_in_progress = |it: &v1::UnderWay| it.subject.as_ref().is_some_and(is_in_stack);
-    let status_mark = match StatusMark::from_problems(
-        ctx.overview.problems.iter().filter(|problem| is_relevant(problem)),
-    ) {
-        StatusMark::Healthy if ctx.overview.under_way.iter().any(is_in_progress) => StatusMark::InProgress,
-        status_mark => status_mark,
+    let name = application.name;
+    let (mark, _) = health_label(application.health(ctx.overview));
+    let revisions = application.stack.map_or(&[][..], |it| &it.revisions);
+    // The history covers deployments. A service's rollbacks and progress would name the service's revision numbers.
+    let is_direct_change = |event: &v1::Event| {
+        event.kind() == ObjectKind::Service
+            && event.verb() == Verb::Update
+            && application.has_service(&event.name)
     };
     let main = html! {
-        (live.register(headline(Some(status_mark), &explanation.verdict, &html! {})))
+        section.title {
+            (live.register(headline(mark, name, &html! {})))
+            (live.register(stack_actions(ctx, application)))
+            (live.register(application_facts(ctx, application, details)))
+        }
+        (problem_list(ctx, live, seen, |it| application.has_problem(it)))
         div.split {
-            (graph_or_list(ctx, live, &services))
+            div.column.stacked {
+                section { h2 { "Services" } (graph_or_list(ctx, live, &application.services)) }
+                section { h2 { "Live logs" } (empty_logs()) (log_search_form(ctx, LogScope::Stack, name)) }
+                section { h2 { "Update the stack" } (copyable_command("", &command_line("stack deploy -c compose.yaml", &[], name))) }
+            }
             div.column {
-                (problem_list(ctx, live, seen, is_relevant))
-                (operations_in_progress(ctx, live, is_in_progress))
+                (operations_in_progress(ctx, live, |it| application.has_operation(it)))
                 (live.register_unless_loading(revisions.is_empty(), revision_history(ctx, name, revisions)))
-                section { h2 { "Logs" } (log_search_form(ctx, LogScope::Stack, name)) }
-                (latest_changes(ctx, live, |event| match event.kind() {
-                    ObjectKind::Service => names.contains(event.name.as_str()),
-                    kind => kind == ObjectKind::Stack && event.name == name,
-                }))
-                section { h2 { "Update the stack" } (copyable_command("", &format!("swarmctl stack deploy -c compose.yaml {name}"))) }
+                (live.register(stack_definition(application, details)))
+                (latest_changes(ctx, live, is_direct_change))
             }
         }
     };
+    let status_mark = mark.unwrap_or(StatusMark::Healthy);
     let breadcrumbs = vec![(name.to_owned(), format!("/stack/{}", url_encode(name)))];
-    let command = format!("swarmctl stack ps {name}");
+    let command = command_line("stack ps", &[], name);
     Screen { name: name.to_owned(), status_mark, breadcrumbs, command, search_text: String::new(), main }
 }
 
@@ -88,16 +87,15 @@ fn graph_or_list(ctx: &RenderContext<'_>, live: &mut LiveElements, services: &[&
 fn revision_history(ctx: &RenderContext<'_>, name: &str, revisions: &[v1::stack::Revision]) -> Markup {
     html! {
         section #revisions hidden[revisions.is_empty()] {
-            h2 { "Revisions" }
-            ol.events {
+            h2 { "History" }
+            ol.history {
                 @for (age, revision) in revisions.iter().rev().enumerate() {
-                    li {
-                        time { (ctx.clock.format_time(revision.at)) }
-                        span title=(revision.author()) { (revision.author()) }
-                        span {
-                            "Revision " (revision.number) ": " (revision.status())
-                            @if age > 0 { (rollback_link(ctx, Action::RollBackStack, name, revision.number)) }
-                            br; span.soft { (sanitize(&revision.summary)) }
+                    li.bad[revision.outcome() == v1::stack::revision::Outcome::Failed] {
+                        p { "Revision " (revision.number) ": " (sanitize(&legacy::without_service_revision(&revision.status()))) }
+                        @if age > 0 { (rollback_link(ctx, Action::RollBackStack, name, revision.number)) }
+                        small {
+                            time { (ctx.clock.format_time(revision.at)) } " by " (revision.author())
+                            @if !revision.summary.is_empty() { ": " (sanitize_changes(&revision.summary)) }
                         }
                     }
                 }

@@ -6,8 +6,9 @@ use swarm_proto::v1::ObjectKind;
 
 use super::Screen;
 use crate::parts::{
-    AccessLevel, LiveElements, RenderContext, SeenProblems, StatusMark, command_line, copyable_command,
-    headline, marked, object_link, object_table, problem_list, query_status, runnable_command, service_links,
+    AccessLevel, LiveElements, RenderContext, SeenProblems, StatusMark, backup_status, command_line,
+    copyable_command, headline, marked, object_link, object_table, problem_list, query_status,
+    runnable_command, service_links,
 };
 use crate::polled::Fetched;
 use crate::text::{format_interval, format_size, sanitize};
@@ -72,28 +73,6 @@ pub fn copy_locations(volume: &v1::Volume) -> Markup {
             @if copy.node_state() == v1::NodeState::Down { " (down)" }
         }
         @if volume.copies.len() > MAX_SHOWN { " and " (volume.copies.len() - MAX_SHOWN) " more" }
-    }
-}
-
-/// Renders the last result of a backup schedule. As in `volume ls`, a backup is overdue after two intervals.
-pub fn backup_status(ctx: &RenderContext<'_>, schedule: Option<&v1::BackupSchedule>) -> Markup {
-    let Some(schedule) = schedule else { return html! { span.soft { "not scheduled" } } };
-    let last = match schedule.made_at {
-        0 => "no backup yet".to_owned(),
-        at => format!("last backup {}", ctx.clock.format_time(at)),
-    };
-    let overdue_at = schedule.made_at.saturating_add(schedule.every_ms.saturating_mul(2_000));
-    if schedule.is_paused {
-        marked(StatusMark::Warning, &format!("paused, {last}"))
-    } else if !schedule.failure.is_empty() {
-        let when = ctx.clock.format_time(schedule.failed_at);
-        marked(StatusMark::Error, &format!("failed {when}, {last}"))
-    } else if schedule.made_at > 0 && ctx.clock.now_micros() > overdue_at {
-        marked(StatusMark::Warning, &format!("overdue, {last}"))
-    } else if !schedule.inconsistency.is_empty() {
-        marked(StatusMark::Warning, &format!("not consistent, {last}"))
-    } else {
-        html! { "every " (format_interval(schedule.every_ms)) ", " (last) }
     }
 }
 

@@ -174,11 +174,21 @@ fn node(at: usize, name: &str, tasks: &str, services: &mut Vec<v1::ServiceSummar
             service: service.to_owned(),
             tasks: 1,
             reserved: memory(gib),
+            used: memory(gib / 2),
             is_bad: task.starts_with('!'),
         });
         add_replica(service, services);
     }
     node.reserved = memory(reserved);
+    let disk = v1::FileSystemUsage {
+        total_bytes: 251 * GIB,
+        used_bytes: 20 * GIB,
+        available_bytes: 60 * GIB,
+        ..Default::default()
+    };
+    let (memory_total_bytes, memory_used_bytes) = (NODE_GIB * GIB, (reserved / 2 + 1) * GIB);
+    node.usage =
+        Some(v1::NodeUsage { memory_total_bytes, memory_used_bytes, disks: vec![disk], task_memory: None });
     node
 }
 
@@ -295,6 +305,9 @@ impl v1::overview_server::Overview for FakeManager {
             ],
             tasks: (1..=12).map(|slot| task(&name, slot)).collect(),
             history: history(&name),
+            last_words: Vec::from_iter(
+                (name == "shop_worker").then(|| "cannot allocate <buffer>".to_owned()),
+            ),
             ..Default::default()
         }))
     }
@@ -368,67 +381,12 @@ impl v1::events_server::Events for FakeManager {
                 "update",
                 "image shop/worker:5.2.0 -> shop/worker:5.3.0",
             ),
+            event(35, ObjectKind::Service, "shop_web", "update", "label.auth none -> hunter2"),
+            event(30, ObjectKind::Service, "shop_web", "rollback", "manual rollback to revision 16"),
             event(19, ObjectKind::Node, "ams-09", "down", "host is unreachable"),
             event(6, ObjectKind::Service, "shop_web", "update", "image shop/web:2.14.0 -> shop/web:2.15.0"),
         ];
         Ok(Response::new(stream::iter(events.map(Ok)).chain(stream::pending()).boxed()))
-    }
-}
-
-impl v1::stacks_server::Stacks for FakeManager {
-    async fn verify(
-        &self,
-        _: Request<v1::VerifyStackRequest>,
-    ) -> Result<Response<v1::DeployStackResponse>, Status> {
-        Err(Status::unimplemented("the dashboard does not verify stacks"))
-    }
-
-    async fn get(&self, _: Request<v1::GetStackRequest>) -> Result<Response<v1::Stack>, Status> {
-        use v1::stack::revision::Outcome;
-        let revision =
-            |number, by: &str, summary: &str, outcome: Outcome, reason: &str| v1::stack::Revision {
-                number,
-                at: now(),
-                by: by.to_owned(),
-                summary: summary.to_owned(),
-                outcome: outcome.into(),
-                reason: reason.to_owned(),
-                is_automatic_rollback: by.is_empty(),
-            };
-        let revisions = vec![
-            revision(1, "ann", "+ shop_web", Outcome::Succeeded, ""),
-            revision(2, "ann", "~ shop_web", Outcome::Failed, "shop_web: <exit code 3>"),
-            revision(3, "", "automatic rollback to revision 1", Outcome::Succeeded, ""),
-        ];
-        Ok(Response::new(v1::Stack { revision: 3, revisions, ..Default::default() }))
-    }
-
-    async fn list(
-        &self,
-        _: Request<v1::ListStacksRequest>,
-    ) -> Result<Response<v1::ListStacksResponse>, Status> {
-        Err(Status::unimplemented("the dashboard lists no stacks"))
-    }
-
-    async fn deploy(
-        &self,
-        _: Request<v1::DeployStackRequest>,
-    ) -> Result<Response<v1::DeployStackResponse>, Status> {
-        Err(Status::unimplemented("the sample cluster is read-only"))
-    }
-
-    async fn rollback(
-        &self,
-        _: Request<v1::RollbackStackRequest>,
-    ) -> Result<Response<v1::DeployStackResponse>, Status> {
-        Err(Status::unimplemented("the sample cluster is read-only"))
-    }
-
-    async fn remove(
-        &self,
-        _: Request<v1::RemoveStackRequest>,
-    ) -> Result<Response<v1::RemoveStackResponse>, Status> {
-        Err(Status::unimplemented("the sample cluster is read-only"))
     }
 }
 
@@ -472,14 +430,15 @@ pub async fn serve_with(overview: watch::Receiver<v1::ClusterOverview>, response
     let server = Server::builder()
         .add_service(v1::overview_server::OverviewServer::new(manager.clone()))
         .add_service(v1::events_server::EventsServer::new(manager.clone()))
-        .add_service(v1::stacks_server::StacksServer::new(manager.clone()))
         .add_service(v1::logs_server::LogsServer::new(manager))
         .add_service(FixedService::<0>(Arc::clone(&responses)))
         .add_service(FixedService::<1>(Arc::clone(&responses)))
         .add_service(FixedService::<2>(Arc::clone(&responses)))
         .add_service(FixedService::<3>(Arc::clone(&responses)))
         .add_service(FixedService::<4>(Arc::clone(&responses)))
-        .add_service(FixedService::<5>(responses))
+        .add_service(FixedService::<5>(Arc::clone(&responses)))
+        .add_service(FixedService::<6>(Arc::clone(&responses)))
+        .add_service(FixedService::<7>(responses))
         .serve_with_incoming(TcpListenerStream::new(listener));
     tokio::spawn(server);
     let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("an address");

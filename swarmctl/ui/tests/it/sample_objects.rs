@@ -1,4 +1,4 @@
-//! Fixed responses of the fake cluster to the calls that list volumes, backups, routes, images, secrets and revisions.
+//! Fixed responses of the fake cluster to the calls that list objects, such as stacks, volumes and routes.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -19,13 +19,15 @@ use tonic::body::Body;
 use super::{MINUTE, now};
 
 const DAY: u64 = 24 * 60 * MINUTE;
-const SERVICE_NAMES: [&str; 6] = [
+const SERVICE_NAMES: [&str; 8] = [
     "swarm.v1.Volumes",
     "swarm.v1.Routes",
     "swarm.v1.Images",
     "swarm.v1.Files",
     "swarm.v1.Services",
     "swarm.v1.TaskStreams",
+    "swarm.v1.Stacks",
+    "swarm.v1.Nodes",
 ];
 
 /// The encoded messages or the error of each method, e.g. `Volumes/List`. Other methods never respond.
@@ -81,7 +83,7 @@ pub fn responses(suffix: &str) -> Responses {
     let container = Some(v1::ContainerSpec { image, ..Default::default() });
     let task = Some(v1::TaskSpec { container, ..Default::default() });
     let spec = Some(v1::ServiceSpec { name: text("shop_db"), task, ..Default::default() });
-    let services = vec![v1::Service { spec, ..Default::default() }];
+    let services = vec![v1::Service { spec, ..Default::default() }, web_service(suffix)];
     let secret = v1::FileObject {
         name: text("db_password"),
         used_by: vec![text("shop_api")],
@@ -94,7 +96,11 @@ pub fn responses(suffix: &str) -> Responses {
         changes: changes.iter().copied().map(text).collect(),
         is_current: number == 3,
     };
-    let revisions = vec![revision(1, &[]), revision(2, &["env.MODE added"]), revision(3, &["image 1 → 2"])];
+    let revisions = vec![
+        revision(1, &[]),
+        revision(2, &["env.MODE added"]),
+        revision(3, &["image 1 → 2", "log-opt.token none → hunter2"]),
+    ];
     let backup = v1::Backup {
         name: text("20261217T030000Z"),
         at: now(),
@@ -107,6 +113,13 @@ pub fn responses(suffix: &str) -> Responses {
     let replies = [TaskReply::Backup(backup), TaskReply::Ended(Default::default())];
     let replies = replies.map(|reply| v1::FromTask { message: Some(reply) }.encode_to_vec());
     let unary = [
+        ("Stacks/Get", stack().encode_to_vec()),
+        (
+            "Stacks/List",
+            v1::ListStacksResponse { stacks: vec![v1::Stack { revisions: Vec::new(), ..stack() }] }
+                .encode_to_vec(),
+        ),
+        ("Nodes/List", Vec::new()),
         ("Volumes/List", v1::ListVolumesResponse { volumes: volumes(suffix) }.encode_to_vec()),
         ("Volumes/ListUnregistered", Vec::new()),
         (
@@ -122,6 +135,71 @@ pub fn responses(suffix: &str) -> Responses {
         unary.into_iter().map(|(method, message)| (method, Ok(vec![message]))).collect();
     responses.insert("TaskStreams/Copy", Ok(replies.into()));
     responses
+}
+
+/// Returns a stack whose last deployment was rolled back.
+pub fn stack() -> v1::Stack {
+    use v1::stack::revision::Outcome;
+    let revision = |number, by: &str, summary: &str, outcome: Outcome, reason: &str| v1::stack::Revision {
+        number,
+        // This is in the middle of June 2020.
+        at: 18_428 * DAY,
+        by: by.to_owned(),
+        summary: summary.to_owned(),
+        outcome: outcome.into(),
+        reason: reason.to_owned(),
+        is_automatic_rollback: by.is_empty(),
+    };
+    let revisions = vec![
+        revision(1, "ann", "+ shop_web", Outcome::Succeeded, ""),
+        revision(
+            2,
+            "ann",
+            "shop_web: container-label.auth a, b -> a, hunter2",
+            Outcome::Failed,
+            "shop_web: update to revision 17 failed: <exit code 3>",
+        ),
+        revision(3, "", "automatic rollback to revision 1", Outcome::Succeeded, ""),
+    ];
+    let state = v1::stack::State::RolledBack.into();
+    v1::Stack { name: "shop".to_owned(), revision: 3, revisions, state, ..Default::default() }
+}
+
+/// Returns a service that has the password `hunter2` in each kind of free text.
+fn web_service(suffix: &str) -> v1::Service {
+    let password = || "hunter2".to_owned();
+    let entries = || [("auth".to_owned(), password())];
+    let command = v1::Command { form: Some(v1::command::Form::Shell(password())) };
+    let nfs = v1::mount::Kind::Nfs(v1::mount::Nfs { source: password(), options: password() });
+    let container = v1::ContainerSpec {
+        entrypoint: vec![password()],
+        args: vec![password()],
+        env: vec![format!("DATABASE_URL{suffix}=postgres://shop:hunter2@db/?ssl=on")],
+        labels: entries().into(),
+        post_start: Some(v1::Hook { command: Some(command.clone()), timeout_micros: 0 }),
+        health: Some(v1::HealthCheck {
+            test: Some(v1::health_check::Test::Command(command)),
+            ..Default::default()
+        }),
+        log_driver: Some(v1::LogDriver { name: "syslog".to_owned(), options: entries().into() }),
+        mounts: vec![v1::Mount { target: "/media".to_owned(), kind: Some(nfs), ..Default::default() }],
+        ..Default::default()
+    };
+    let route = |host: &str| v1::Route {
+        host: host.to_owned(),
+        path: "/".to_owned(),
+        port: 80,
+        ..Default::default()
+    };
+    let spec = v1::ServiceSpec {
+        name: "shop_web".to_owned(),
+        labels: entries().into(),
+        routes: vec![route("shop.example"), route("*.shop.example")],
+        docker_as_sent: password(),
+        task: Some(v1::TaskSpec { container: Some(container), ..Default::default() }),
+        ..Default::default()
+    };
+    v1::Service { spec: Some(spec), ..Default::default() }
 }
 
 fn volumes(suffix: &str) -> Vec<v1::Volume> {

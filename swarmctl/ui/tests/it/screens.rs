@@ -40,14 +40,14 @@ impl Browser {
         Self::connect(role, cluster, sample_cluster::serve(receiver).await).await
     }
 
-    async fn open_with(responses: Responses) -> Self {
+    pub async fn open_with(responses: Responses) -> Self {
         let (cluster, receiver) = watch::channel(sample_cluster::healthy());
         Self::connect(OperatorRole::Admin, cluster, sample_cluster::serve_with(receiver, responses).await)
             .await
     }
 
     /// Loads a page until it contains all `parts`, because a page does not wait long for lists. Returns the page.
-    async fn expect(&self, path: &str, parts: &[&str]) -> String {
+    pub async fn expect(&self, path: &str, parts: &[&str]) -> String {
         let deadline = swarm_test_support::Deadline::start();
         loop {
             let page = self.get(path).await.body;
@@ -180,6 +180,7 @@ async fn read_only_operators_see_no_run_button() {
 #[tokio::test]
 async fn an_open_page_is_updated_without_reordering_problems() {
     let browser = Browser::open(sample_cluster::shop()).await;
+    browser.expect("/", &crate::applications::SHOP_FACTS).await;
     let mut live = browser.open_event_stream("/live/").await;
     live.read_until("event: beat").await;
     browser.cluster.send_modify(|overview| {
@@ -202,9 +203,11 @@ async fn an_open_page_is_updated_without_reordering_problems() {
 #[tokio::test]
 async fn logs_are_streamed() {
     let browser = Browser::open(sample_cluster::shop()).await;
-    let mut live = browser.open_event_stream("/live/service/shop_web").await;
-    let received = live.read_until("/product/99").await;
-    assert!(received.contains("event: log") && received.contains("&lt;b&gt;18 ms"), "{received}");
+    for path in ["/live/service/shop_web", "/live/stack/shop"] {
+        let mut live = browser.open_event_stream(path).await;
+        let received = live.read_until("/product/99").await;
+        assert!(received.contains("event: log") && received.contains("&lt;b&gt;18 ms"), "{received}");
+    }
 }
 
 #[tokio::test]
@@ -342,6 +345,7 @@ async fn the_text_of_listed_objects_and_of_forms_is_escaped() {
     let browser = Browser::open_with(responses("\"><img>")).await;
     let lists = LISTS.map(|noun| (format!("/{noun}?name={ENCODED}"), "<tbody>"));
     let others = [
+        ("/stack/shop".to_owned(), "DATABASE_URL"),
         ("/volume/ledger".to_owned(), "20261217T030000Z"),
         (format!("/volume/uploads{ENCODED}"), "Destination"),
         ("/service/shop_web".to_owned(), "env.MODE"),
@@ -364,6 +368,9 @@ async fn a_form_offers_its_command_only_if_it_is_valid_and_the_operator_may_run_
         ("service/web/scale?replicas=0", "service scale web=0"),
         ("service/web/rollback?to=2", "service rollback --to 2 web"),
         ("stack/shop/rollback?to=1", "stack rollback --to 1 shop"),
+        ("stack/shop/undo", "stack rollback shop"),
+        ("stack/shop/stop", "compose -p shop stop"),
+        ("stack/--help%20x/start", "compose -p='--help x' start"),
         ("volume/db/backup?to=/a+--every+1s&secret=", "volume backup --to '/a --every 1s' db"),
         ("volume/db/backups?to=s3://b&secret=--help", "volume backups --from s3://b --secret=--help db"),
     ] {
@@ -385,7 +392,12 @@ async fn a_form_offers_its_command_only_if_it_is_valid_and_the_operator_may_run_
         [("/service/shop_web", "env.MODE"), ("/stack/shop", "Revision 2"), ("/volume/uploads", "ams-03")]
     {
         let page = reader.expect(path, &[part]).await;
-        assert!(["/rollback", "/scale", "/backup"].iter().all(|form| !page.contains(form)), "{page}");
+        assert!(
+            ["/stop", "/start", "/undo", "/rollback", "/scale", "/backup"]
+                .iter()
+                .all(|form| !page.contains(form)),
+            "{page}"
+        );
     }
 }
 
