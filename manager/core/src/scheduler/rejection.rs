@@ -139,7 +139,7 @@ impl Exclusion {
         }
     }
 
-    /// Describes the closest node, e.g. `node-7: 7.1 GiB free, 8 GiB needed`. Empty unless CPU or memory is short.
+    /// Describes the closest node, e.g. `node-7: 7.1 GiB unreserved, 8 GiB needed`. Empty unless CPU or memory is short.
     pub fn closest_text(&self) -> String {
         let (
             Some(ClosestNode { name, needed_resources, free_resources, .. }),
@@ -151,14 +151,14 @@ impl Exclusion {
         let cpu = lacks_cpu.then(|| {
             let (free_resources, needed_resources) =
                 (CpuAmount::floor(free_resources.cpu_nanos), CpuAmount::ceil(needed_resources.cpu_nanos));
-            format!("{free_resources} CPU free, {needed_resources} needed")
+            format!("{free_resources} CPU unreserved, {needed_resources} needed")
         });
         let memory = lacks_memory.then(|| {
             let (free_resources, needed_resources) = (
                 MemoryAmount::floor(free_resources.memory_bytes),
                 MemoryAmount::ceil(needed_resources.memory_bytes),
             );
-            format!("{free_resources} free, {needed_resources} needed")
+            format!("{free_resources} unreserved, {needed_resources} needed")
         });
         let amounts: Vec<String> = cpu.into_iter().chain(memory).collect();
         format!("{name}: {}", amounts.join("; "))

@@ -151,7 +151,7 @@ fn unschedulable_service_gets_a_command_that_makes_it_fit() {
         &mut world,
         "One service needs attention. All 3 nodes are ready.",
         &[
-            "db: 0 of 2 run\ndb.1 and db.2 are not running: no suitable node: 3 short of memory (closest host-0: 8 GiB free, 9 GiB needed)\n\
+            "db: 0 of 2 run\ndb.1 and db.2 are not running: no suitable node: 3 short of memory (closest host-0: 8 GiB unreserved, 9 GiB needed)\n\
            $ swarmctl service update --reserve-memory 8G db",
         ],
     );
