@@ -261,7 +261,7 @@ impl AgentCore {
         self.run_queues(now);
         self.update_backends(now);
         self.program_mesh();
-        self.program_networks();
+        self.program_networks(now);
         self.operations.extend(self.routes.take_update().map(Operation::ServeRoutes));
         self.update_health_port();
         self.persist(effects);
@@ -298,8 +298,8 @@ impl AgentCore {
             Timer::RetryNetworks => self.networks.retry_rejected(),
             Timer::ProbeHosts => self.probe_hosts(),
             Timer::PollBackends => self.poll_backends(),
-            // No action is needed: `wake_up` reconciles the volumes after handling the timers.
-            Timer::RetryVolumes => {}
+            // No action is needed: `wake_up` reconciles the volumes and networks after handling the timers.
+            Timer::RetryVolumes | Timer::BatchBackends => {}
             Timer::OpenNetwork => self.open_network(),
             Timer::CollectGarbage => self.collect_garbage(now),
             Timer::Shutdown => self.on_shutdown_timeout(now),
@@ -319,7 +319,9 @@ impl AgentCore {
             );
         }
         changes.extend(std::mem::take(&mut self.records_to_delete).into_iter().map(RecordChange::DeleteTask));
-        changes.extend(self.networks.take_unsaved().map(|(id, table)| RecordChange::Network(id, table)));
+        if !self.is_batching_backends() {
+            changes.extend(self.networks.take_unsaved().map(|(id, table)| RecordChange::Network(id, table)));
+        }
         if !changes.is_empty() {
             effects.push(Effect::Persist(changes));
         }

@@ -6,7 +6,9 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_model::{Assignment, NetworkChange, NetworkId, NetworkTable, NetworksDelta, TableVersion};
+use swarm_model::{
+    Assignment, NetworkChange, NetworkId, NetworkService, NetworkTable, NetworksDelta, TableVersion,
+};
 
 use crate::down_backends::SkippedBackends;
 use crate::table_programming::KernelSync;
@@ -32,6 +34,15 @@ pub(crate) struct NetworkInputs {
 const MIN_BACKOFF: Duration = Duration::from_secs(2);
 const MAX_BACKOFF: Duration = Duration::from_secs(300);
 
+/// The most urgent kind of change since the last kernel update started.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum PendingChange {
+    #[default]
+    None,
+    NewBackends,
+    Other,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct NetworksFollower {
     pub table: VersionTracker,
@@ -44,6 +55,7 @@ pub(crate) struct NetworksFollower {
     attempt: u32,
     /// The number of consecutive updates in which the kernel rejected a network.
     failures: u32,
+    pending: PendingChange,
     pub kernel_sync: KernelSync<NetworkInputs>,
 }
 
@@ -57,6 +69,7 @@ impl NetworksFollower {
         match verdict {
             UpdateVerdict::Gap | UpdateVerdict::FromDeposedLeader | UpdateVerdict::Stale => return verdict,
             UpdateVerdict::Replace => {
+                self.pending = PendingChange::Other;
                 let named = |id: &NetworkId| delta.networks.contains_key(id);
                 self.unsaved_networks.extend(self.networks.keys().filter(|id| !named(id)));
                 self.networks.retain(|id, _| named(id));
@@ -64,6 +77,7 @@ impl NetworksFollower {
             UpdateVerdict::ApplyDelta => {}
         }
         for (id, change) in delta.networks {
+            self.pending = self.pending.max(self.classify(id, &change));
             match change {
                 NetworkChange::Full(table) => drop(self.networks.insert(id, table)),
                 NetworkChange::Left => drop(self.networks.remove(&id)),
@@ -76,6 +90,26 @@ impl NetworksFollower {
             self.unsaved_networks.insert(id);
         }
         verdict
+    }
+
+    fn classify(&self, id: NetworkId, change: &NetworkChange) -> PendingChange {
+        let (Some(table), NetworkChange::Rows { endpoints, services }) = (self.networks.get(&id), change)
+        else {
+            return PendingChange::Other;
+        };
+        let only_gains_backends = |(before, after): (&NetworkService, &NetworkService)| {
+            before.backends.is_subset(&after.backends)
+                && *after == NetworkService { backends: after.backends.clone(), ..before.clone() }
+        };
+        let is_addition = endpoints.iter().all(|(address, row)| table.endpoints.get(address) == row.as_ref())
+            && services
+                .iter()
+                .all(|(id, row)| table.services.get(id).zip(row.as_ref()).is_some_and(only_gains_backends));
+        if is_addition { PendingChange::NewBackends } else { PendingChange::Other }
+    }
+
+    pub fn lacks_only_new_backends(&self) -> bool {
+        self.pending == PendingChange::NewBackends
     }
 
     /// Returns the tables to write to disk. `None` means that the network's file must be deleted.
@@ -95,7 +129,9 @@ impl NetworksFollower {
     }
 
     pub fn set_unreachable(&mut self, unreachable: BTreeSet<u16>) {
-        self.unreachable_nodes = unreachable;
+        if self.unreachable_nodes != unreachable {
+            (self.unreachable_nodes, self.pending) = (unreachable, PendingChange::Other);
+        }
     }
 
     /// Whether the table lists this backend as running on `node`.
@@ -107,7 +143,9 @@ impl NetworksFollower {
     }
 
     pub fn set_down_backends(&mut self, down: SkippedBackends<Backend>) {
-        self.down_backends = down;
+        if self.down_backends != down {
+            (self.down_backends, self.pending) = (down, PendingChange::Other);
+        }
     }
 
     pub fn start_update(&mut self) -> Option<Networks> {
@@ -121,6 +159,7 @@ impl NetworksFollower {
             NetworkInputs { version, unreachable_nodes, down_backends, networks, attempt: self.attempt };
         let has_started = self.kernel_sync.try_start(inputs);
         has_started.then(|| {
+            self.pending = PendingChange::None;
             let tables = self.networks.iter();
             tables
                 .map(|(id, table)| {

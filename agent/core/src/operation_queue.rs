@@ -26,6 +26,10 @@ impl OperationQueue {
         if self.running_count < self.limit { self.waiting.pop_front() } else { None }
     }
 
+    pub fn waiting_count(&self) -> usize {
+        self.waiting.len()
+    }
+
     pub fn mark_started(&mut self) {
         self.running_count += 1;
     }

@@ -30,6 +30,8 @@ pub(crate) enum Timer {
     RetryMesh,
     /// Retry the networks that the kernel rejected.
     RetryNetworks,
+    /// Apply the backends that were collected during a burst of starts.
+    BatchBackends,
     ProbeHosts,
     /// Poll the other nodes for their dead backends.
     PollBackends,
@@ -61,6 +63,10 @@ impl Timers {
         if !self.by_timer.contains_key(&timer) {
             self.set(timer, at);
         }
+    }
+
+    pub fn is_set(&self, timer: Timer) -> bool {
+        self.by_timer.contains_key(&timer)
     }
 
     pub fn clear(&mut self, timer: Timer) {

@@ -1,10 +1,18 @@
 //! Handles incoming network tables: programs them into the kernel, and starts the tasks that waited for them.
 
+use std::time::Duration;
+
 use swarm_model::{AgentMessage, NetworksDelta, Timestamp};
 
 use super::{AgentCore, DataPathState, NETWORK_RETRY_DELAY};
 use crate::interface::{Effect, Operation, SessionId};
 use crate::timers::Timer;
+
+/// With this many tasks waiting to start, new backends are applied in batches. Each update changes the rules of every
+/// local task, so one update for each started task would take more processor time than the starts.
+const BURST_STARTS: usize = 16;
+/// The longest delay of a new backend in a burst. No other change is delayed.
+const BATCH_INTERVAL: Duration = Duration::from_millis(250);
 
 impl AgentCore {
     pub(super) fn receive_networks(
@@ -25,12 +33,22 @@ impl AgentCore {
         }
     }
 
-    pub(super) fn program_networks(&mut self) {
+    pub(super) fn program_networks(&mut self, now: Timestamp) {
         if self.data_path == DataPathState::Open
+            && !self.is_batching_backends()
             && let Some(networks) = self.networks.start_update()
         {
             self.operations.push(Operation::ProgramNetworks(networks));
+            if self.start_queue.waiting_count() >= BURST_STARTS {
+                self.timers.set(Timer::BatchBackends, now + BATCH_INTERVAL);
+            }
         }
+    }
+
+    pub(super) fn is_batching_backends(&self) -> bool {
+        self.timers.is_set(Timer::BatchBackends)
+            && self.start_queue.waiting_count() >= BURST_STARTS
+            && self.networks.lacks_only_new_backends()
     }
 
     pub(super) fn on_networks_programmed(

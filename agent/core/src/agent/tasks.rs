@@ -191,6 +191,8 @@ impl AgentCore {
         if let Some(entry) = self.tasks.get_mut(&task) {
             entry.phase = TaskPhase::StartQueued;
             self.start_queue.enqueue(task);
+            // The task may depend on a service whose first backend is in the batch.
+            self.timers.clear(Timer::BatchBackends);
         }
     }
 

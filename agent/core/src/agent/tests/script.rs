@@ -55,7 +55,7 @@ pub fn check(scenario: &str) {
     assert!(actual == expect, "expected:\n{expect}\nactual:\n{actual}");
 }
 
-struct ScenarioRunner {
+pub struct ScenarioRunner {
     core: AgentCore,
     disk: FakeNode,
     now: Timestamp,
@@ -73,7 +73,7 @@ fn name(task: TaskId) -> char {
 }
 
 impl ScenarioRunner {
-    fn new() -> Self {
+    pub fn new() -> Self {
         let now = Timestamp::from_micros(1_000_000);
         Self {
             core: AgentCore::new(config(), RecoveredState::default(), now),
@@ -86,7 +86,7 @@ impl ScenarioRunner {
     }
 
     /// Runs one line of a scenario and returns its effects as text.
-    fn run(&mut self, line: &str) -> Vec<String> {
+    pub fn run(&mut self, line: &str) -> Vec<String> {
         let words: Vec<&str> = line.split_whitespace().collect();
         let mut effects = Vec::new();
         match words.as_slice() {
@@ -182,7 +182,7 @@ fn recover_with_container(disk: &mut FakeNode, name: &str, state: &[&str]) -> Re
 }
 
 /// The start of most scenarios: an open session with no assigned tasks.
-const CONNECTED: &str = "
+pub const CONNECTED: &str = "
     > begin
     connect m1:1
     > open

@@ -46,6 +46,7 @@ pub(super) fn parse_event(session: SessionId, words: &[&str]) -> Event {
         }
         ["files", to, content] => message(files(None, to, content)),
         ["files", from, to, content] => message(files(Some(from), to, content)),
+        ["backends", from, to, nodes @ ..] => message(super::messages::backends(from, to, nodes)),
         ["mesh", to] => message(mesh(None, to)),
         ["mesh", from, to] => message(mesh(Some(from), to)),
         ["routes-to", to, backends @ ..] => message(routes_to(to, backends)),

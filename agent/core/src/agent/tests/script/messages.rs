@@ -143,6 +143,18 @@ fn host_port(number: &str) -> PortSpec {
 
 /// Returns a full table with one network, which has a backend 10.128.4.N on each node N of `nodes`.
 pub(super) fn networks(to: &str, nodes: &[&str]) -> ManagerMessage {
+    let networks = [(NetworkId::from_u128(1), NetworkChange::Full(network_table(nodes).into()))].into();
+    ManagerMessage::Networks(NetworksDelta { base: None, version: version(to), networks })
+}
+
+/// Returns a change of that network's backends, which keeps its endpoints.
+pub(super) fn backends(from: &str, to: &str, nodes: &[&str]) -> ManagerMessage {
+    let services = network_table(nodes).services.into_iter().map(|(id, row)| (id, Some(row))).collect();
+    let networks = [(NetworkId::from_u128(1), NetworkChange::Rows { endpoints: [].into(), services })].into();
+    ManagerMessage::Networks(NetworksDelta { base: Some(version(from)), version: version(to), networks })
+}
+
+fn network_table(nodes: &[&str]) -> NetworkTable {
     let service = ServiceId::from_u128(1);
     let endpoint = |node: &&str| {
         let node: u8 = node.parse().unwrap();
@@ -161,7 +173,7 @@ pub(super) fn networks(to: &str, nodes: &[&str]) -> ManagerMessage {
         extra_addresses: [].into(),
     };
     let subnet = swarm_model::Network::default_subnet(1);
-    let table = NetworkTable {
+    NetworkTable {
         name: "app".to_owned(),
         number: 1,
         subnet,
@@ -172,9 +184,7 @@ pub(super) fn networks(to: &str, nodes: &[&str]) -> ManagerMessage {
         encrypted: false,
         endpoints,
         services: [(service, web)].into(),
-    };
-    let networks = [(NetworkId::from_u128(1), NetworkChange::Full(table.into()))].into();
-    ManagerMessage::Networks(NetworksDelta { base: None, version: version(to), networks })
+    }
 }
 
 pub(super) fn mesh(base: Option<&str>, to: &str) -> ManagerMessage {
