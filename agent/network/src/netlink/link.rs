@@ -245,6 +245,11 @@ pub fn set_up(batch: &mut Batch, index: u32, up: bool) {
     batch.push(action, libc::RTM_SETLINK, 0, &link_header(index, flags, IFF_UP), |_| {});
 }
 
+pub fn set_down_if_present(batch: &mut Batch, index: u32) {
+    let (action, header) = (format!("set interface index {index} down"), link_header(index, 0, IFF_UP));
+    batch.push_tolerating(action, &[libc::ENODEV], libc::RTM_SETLINK, 0, &header, |_| {});
+}
+
 /// Sets an interface's group and its human-readable alias (up to 255 bytes).
 pub fn set_group_and_alias(batch: &mut Batch, index: u32, group: u32, alias: &str) {
     let action = format!("set the alias of interface index {index} to {alias}");

@@ -278,6 +278,20 @@ pub fn verdict(verdict: Verdict) -> Expression {
     })
 }
 
+pub fn goto(chain: &str) -> Expression {
+    Expression::new("immediate", |a| {
+        a.be32(1, Register::VERDICT);
+        a.nest(2, |a| encode_goto(a, chain));
+    })
+}
+
+pub(super) fn encode_goto(data: &mut Attributes<'_>, chain: &str) {
+    data.nest(DATA_VERDICT, |a| {
+        a.be32(VERDICT_CODE, libc::NFT_GOTO.cast_unsigned());
+        a.text(VERDICT_CHAIN, chain);
+    });
+}
+
 /// How a rule chooses the index (slot) of a backend in a load-balancing map.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SlotChoice {

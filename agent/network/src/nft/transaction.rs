@@ -1,6 +1,6 @@
 //! Builds nftables transactions, which the kernel applies atomically.
 
-use super::expression::{DATA_VALUE, DATA_VERDICT, VERDICT_CHAIN, VERDICT_CODE};
+use super::expression::{DATA_VALUE, encode_goto};
 use super::rule::Rule;
 use super::table::{Chain, Element, ElementValue, Family, Field, HookPoint, Ownership, Set, SetValue, Table};
 use crate::netlink::{Attributes, Batch, NetlinkError, RequestNeeds, Socket};
@@ -274,18 +274,12 @@ fn encode_comment(comment: &str) -> Vec<u8> {
 }
 
 fn encode_element(list: &mut Attributes<'_>, element: &Element) {
-    const GOTO: i32 = -4;
     list.nest(1, |a| {
         a.nest(1, |a| a.bytes(DATA_VALUE, &element.key));
         match &element.value {
             ElementValue::None => {}
             ElementValue::Bytes(value) => a.nest(2, |a| a.bytes(DATA_VALUE, value)),
-            ElementValue::Goto(chain) => a.nest(2, |a| {
-                a.nest(DATA_VERDICT, |a| {
-                    a.be32(VERDICT_CODE, GOTO.cast_unsigned());
-                    a.text(VERDICT_CHAIN, chain);
-                });
-            }),
+            ElementValue::Goto(chain) => a.nest(2, |a| encode_goto(a, chain)),
         }
     });
 }

@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use super::NodeNetwork;
 use super::kernel_features::missing_feature;
 use super::netns_pool::{self, PreparedNetns, TASK_VETH_NAME};
-use crate::overlay::{DnsSockets, OverlayMember};
+use crate::overlay::{DnsSockets, OverlayMember, RemovedMember};
 use crate::{HostPort, OverlayError, Protocol, TargetPort, TaskError};
 
 /// The task name used for the namespace in which the node itself serves other nodes.
@@ -30,8 +30,31 @@ impl NodeNetwork {
     /// Like [`Self::attach`], for a task whose default route will use an overlay network, which must be listed first.
     pub fn attach_for_primary(&self, name: &str, address: Ipv4Addr) -> Result<OwnedFd, TaskError> {
         self.state.lock().check_free(name, address)?;
-        let prepared = self.create_namespace(name, TASK_VETH_NAME)?;
+        let spare = self.spare_for_primary.lock().take();
+        // Other software may have deleted the spare's interface.
+        if let Some((prepared, member)) = spare
+            && let Ok(netns) = self.attach_prepared(name, address, prepared)
+        {
+            self.overlays.lock().add_member(name, member);
+            return Ok(netns);
+        }
+        self.attach_prepared(name, address, self.create_namespace(name, TASK_VETH_NAME)?)
+    }
+
+    fn attach_prepared(
+        &self,
+        name: &str,
+        address: Ipv4Addr,
+        prepared: PreparedNetns,
+    ) -> Result<OwnedFd, TaskError> {
         self.state.lock().attach(name, address, prepared)
+    }
+
+    /// Returns `None` after an error, which the next task meets again and reports.
+    fn create_spare(&self, name: &str) -> Option<(PreparedNetns, OverlayMember)> {
+        let prepared = self.create_namespace(name, TASK_VETH_NAME).ok()?;
+        let member = OverlayMember::open(prepared.netns.try_clone().ok()?).ok()?;
+        Some((prepared, member))
     }
 
     fn create_namespace(&self, name: &str, interface: &str) -> Result<PreparedNetns, TaskError> {
@@ -155,9 +178,22 @@ impl NodeNetwork {
 
     /// Removes a task's rules immediately and closes its namespace descriptor. Ignores unknown names.
     pub fn detach(&self, name: &str) -> Result<(), TaskError> {
+        self.detach_and_notify(name, || {})
+    }
+
+    /// Like [`Self::detach`], but calls `on_free` as soon as another task can use the name, addresses and ports. The
+    /// rest takes tens of milliseconds.
+    pub fn detach_and_notify(&self, name: &str, on_free: impl FnOnce()) -> Result<(), TaskError> {
         let detached = self.state.lock().detach(name);
         let removed = self.overlays.lock().leave(name);
-        detached.and(removed.map_or(Ok(()), |removed| removed.disconnect(name)))
+        let disconnected = removed.as_ref().map_or(Ok(()), |removed| removed.disconnect(name));
+        on_free();
+        let needs_spare = removed.as_ref().is_some_and(RemovedMember::had_primary_network);
+        let deleted = removed.map_or(Ok(()), |removed| removed.delete_interfaces(name));
+        if needs_spare && let spare @ None = &mut *self.spare_for_primary.lock() {
+            *spare = self.create_spare(name);
+        }
+        detached.and(disconnected).and(deleted)
     }
 
     /// Removes the interfaces and rules of tasks that this process does not manage. Returns the interface count.

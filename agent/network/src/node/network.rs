@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use swarm_model::ClusterEncryption;
 
 use super::kernel_state::NetworkState;
-use super::netns_pool::NetnsPool;
+use super::netns_pool::{NetnsPool, PreparedNetns};
 use super::repair_loop::RepairThread;
 use super::ruleset::{DataPathParams, NO_TRANSIT_CHAINS};
 use super::tunnel::{TUNNEL_OVERHEAD, Tunnel, TunnelSpec};
@@ -18,7 +18,7 @@ use crate::address_plan::AddressPlan;
 use crate::listeners::HostIps;
 use crate::netlink::{NetlinkError, Socket, Subsystem};
 use crate::nft::TABLE;
-use crate::overlay::{MIN_IPV6_MTU, Overlay, Overlays, Underlay, VxlanParams};
+use crate::overlay::{MIN_IPV6_MTU, Overlay, OverlayMember, Overlays, Underlay, VxlanParams};
 use crate::tunnels::{self, PeerConfig, WireguardTunnels};
 use crate::{
     Mesh, MeshError, NodeNetworkConfig, OpenError, OverlayError, OverlayReport, PortStats, Protocol, netns,
@@ -47,6 +47,9 @@ pub struct NodeNetwork {
     pub(super) wireguard: Mutex<WireguardState>,
     watcher: RepairThread,
     pub(super) pool: NetnsPool,
+    /// A namespace for the next task with a primary network, whose interface order differs from the pool's. It is
+    /// prepared when such a task ends, so that a request does not wait for it in a wake. Lock this before `state`.
+    pub(super) spare_for_primary: Mutex<Option<(PreparedNetns, OverlayMember)>>,
     pub(super) host_netns: OwnedFd,
 }
 
@@ -126,8 +129,16 @@ impl NodeNetwork {
         let overlays = Arc::new(Mutex::new(Overlays::new(numbers, underlay)));
         let state = Arc::new(Mutex::new(state));
         let watcher = RepairThread::start(Arc::clone(&state), Arc::clone(&overlays))?;
-        let host_netns = netns::current().map_err(OpenError::Watcher)?;
-        Ok(Self { state, overlays, tunnel_endpoints, wireguard: Mutex::default(), watcher, pool, host_netns })
+        Ok(Self {
+            state,
+            overlays,
+            tunnel_endpoints,
+            wireguard: Mutex::default(),
+            watcher,
+            pool,
+            spare_for_primary: Mutex::default(),
+            host_netns: netns::current().map_err(OpenError::Watcher)?,
+        })
     }
 
     /// Programs `mesh` into the kernel. The kernel's work is proportional to the changes since the last mesh.

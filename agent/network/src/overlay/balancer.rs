@@ -273,12 +273,12 @@ fn record_service_change(
     }
     let served = |list: &[Ipv4Addr]| {
         let value = ElementValue::Goto(balancer_rules::balancer_chain_name(list.len()));
-        (!list.is_empty()).then(|| Element { key: address.octets().to_vec(), value })
+        (list.len() > 1).then(|| Element { key: address.octets().to_vec(), value })
     };
     changes.replace(SERVED_MAP, served(before), served(after));
-    let key = |list| served(list).map(|_| address_element(address));
+    let key = |list: &[Ipv4Addr]| list.first().map(|_| address_element(address));
     changes.replace(SERVED_KEYS, key(before), key(after));
-    changes.backend_counts.extend(Some(after.len()).filter(|&count| count > 0));
+    changes.backend_counts.extend(Some(after.len()).filter(|&count| count > 1));
 }
 
 fn record_port_changes(changes: &mut SetChanges, before: &PortBackends, after: &PortBackends) {
@@ -347,10 +347,18 @@ mod tests {
     }
 
     #[test]
+    fn a_service_with_one_backend_adds_no_verdict_and_no_chain() {
+        let mut changes = SetChanges::default();
+        record_service_change(&mut changes, SERVICE, Some(&[]), Some(&task_addresses(1)));
+        assert_eq!(counts(&changes.add), [(BACKENDS_MAP, 1), (SERVED_KEYS, 1)]);
+        assert!(changes.backend_counts.is_empty());
+    }
+
+    #[test]
     fn a_service_without_tasks_keeps_its_address() {
         let mut changes = SetChanges::default();
-        record_service_change(&mut changes, SERVICE, Some(&task_addresses(1)), Some(&[]));
-        assert_eq!(counts(&changes.delete), [(BACKENDS_MAP, 1), (SERVED_MAP, 1), (SERVED_KEYS, 1)]);
+        record_service_change(&mut changes, SERVICE, Some(&task_addresses(2)), Some(&[]));
+        assert_eq!(counts(&changes.delete), [(BACKENDS_MAP, 2), (SERVED_MAP, 1), (SERVED_KEYS, 1)]);
         assert!(changes.add.is_empty());
     }
 }

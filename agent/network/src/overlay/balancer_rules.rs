@@ -15,9 +15,10 @@ use crate::nft::rule_builder::rule;
 use crate::nft::table::HookPoint;
 use crate::nft::{Chain, Family, Field, Ownership, Set, SetValue, TABLE, Table};
 
-/// Maps a service address to the load-balancing chain for its number of backends.
+/// Maps a service address to the load-balancing chain for its number of backends, if it has several. The kernel
+/// validates the whole map after each addition, so the usual service with one backend has a rule instead.
 pub const SERVED_MAP: &str = "served";
-/// The set of service addresses that have backends: the keys of [`SERVED_MAP`].
+/// The set of service addresses that have backends.
 pub const SERVED_KEYS: &str = "served_keys";
 /// Maps a service address and a backend index to that backend's address.
 pub const BACKENDS_MAP: &str = "backends";
@@ -56,6 +57,7 @@ pub fn balancer_table() -> Table {
         [
             on_overlay().udp().destination_in(Equal, SERVICES_SET).record_destination(UDP_SERVICES),
             on_overlay().verdict_by_destination(SERVED_MAP),
+            on_overlay().destination_in(Equal, SERVED_KEYS).goto(&balancer_chain_name(1)),
         ]
     };
     let refuse = || {
@@ -82,6 +84,7 @@ pub fn balancer_table() -> Table {
             set(IPV6_SUBNETS, &[Ipv6], SetValue::None),
         ],
         chains: vec![
+            balancer_chain(1),
             Chain::base(
                 "nat_output",
                 "nat",

@@ -100,24 +100,37 @@ pub struct RemovedMember {
     /// The namespace of each network, with the index of the task's bridge port.
     pub(super) bridge_ports: Vec<(Arc<OwnedFd>, u32)>,
     /// Kept so that it is dropped outside the lock, because closing its netfilter socket blocks in the kernel.
-    pub(super) _member: OverlayMember,
+    pub(super) member: OverlayMember,
 }
 
 impl RemovedMember {
+    pub fn had_primary_network(&self) -> bool {
+        self.member.primary_network.is_some()
+    }
+
+    /// Stops the task's traffic, so that another task can take its addresses.
+    pub fn disconnect(&self, task: &str) -> Result<(), TaskError> {
+        self.change_ports(task, link::set_down_if_present)
+    }
+
     /// Deletes the task's interfaces. Each deletion blocks for tens of milliseconds, until no CPU uses the interface.
-    pub fn disconnect(self, task: &str) -> Result<(), TaskError> {
-        let disconnect = |(network, port): &(Arc<OwnedFd>, u32)| {
-            let delete = || {
+    pub fn delete_interfaces(self, task: &str) -> Result<(), TaskError> {
+        self.change_ports(task, link::delete)
+    }
+
+    fn change_ports(&self, task: &str, change: fn(&mut Batch, u32)) -> Result<(), TaskError> {
+        let change_port = |(network, port): &(Arc<OwnedFd>, u32)| {
+            let send = || {
                 let mut batch = Batch::new();
-                link::delete(&mut batch, *port);
+                change(&mut batch, *port);
                 Socket::open(Subsystem::Route)?.execute(batch)
             };
-            netns::within(network.as_fd(), delete)
+            netns::within(network.as_fd(), send)
                 .map_err(|source| TaskError::Namespace { name: task.to_owned(), source })?
                 .map_err(|source| TaskError::Netlink { name: task.to_owned(), source })
         };
         // Try all ports even if one fails. A remaining port is deleted with the task's namespace.
-        let results: Vec<_> = self.bridge_ports.iter().map(disconnect).collect();
+        let results: Vec<_> = self.bridge_ports.iter().map(change_port).collect();
         results.into_iter().collect()
     }
 }

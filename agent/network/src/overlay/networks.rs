@@ -244,7 +244,7 @@ impl Overlays {
         let port =
             |(number, port): (&u16, &u32)| Some((Arc::clone(&self.segments.get(number)?.netns), *port));
         let bridge_ports = member.bridge_ports.iter().filter_map(port).collect();
-        Some(RemovedMember { bridge_ports, _member: member })
+        Some(RemovedMember { bridge_ports, member })
     }
 
     /// Restores the desired state of every network. Returns the number of remote tasks that were unreachable.

@@ -294,12 +294,8 @@ impl OverlaySegment {
     ) -> Result<u32, OverlayError> {
         let mac = task_mac(address.addr());
         let find_task_end = |links: Vec<Link>| links.into_iter().find(|link| link.mac == Some(mac));
-        let ports = link::list(&mut self.route_socket)?;
-        let is_port = |link: &Link| {
-            ports.iter().any(|port| Some(port.index) == link.peer && port.peer == Some(link.index))
-        };
         let end = match find_task_end(link::list(inside)?) {
-            Some(end) if is_port(&end) => end,
+            Some(end) if self.has_port_for(&end)? => end,
             stray => {
                 let mut batch = Batch::new();
                 stray.iter().for_each(|stray| link::delete(&mut batch, stray.index));
@@ -332,6 +328,12 @@ impl OverlaySegment {
         }
         inside.execute(batch)?;
         Ok(port)
+    }
+
+    fn has_port_for(&mut self, task_end: &Link) -> Result<bool, NetlinkError> {
+        let Some(index) = task_end.peer else { return Ok(false) };
+        let port = link::by_index(&mut self.route_socket, index)?;
+        Ok(port.is_some_and(|port| port.peer == Some(task_end.index)))
     }
 
     fn add_port(&mut self, netns: BorrowedFd<'_>, mac: Mac) -> Result<(), NetlinkError> {

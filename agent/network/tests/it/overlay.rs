@@ -11,8 +11,9 @@ use swarm_network::{ConnectionCounters, Overlay};
 use swarm_test_support::{SetOnDrop, require_program, wait_until};
 
 use crate::world::{
-    Connection, NO_REPLY_TIMEOUT, ServerReply, TASK_PORT, TEST_TIMEOUT, Task, TestCluster, connect_and_reset,
-    connect_from, syn_retransmissions, tcp_request, udp_exchange, udp_request, with_nodes, within,
+    Connection, NO_REPLY_TIMEOUT, Server, ServerReply, TASK_PORT, TEST_TIMEOUT, Task, TestCluster,
+    connect_and_reset, connect_from, syn_retransmissions, task_address, tcp_request, udp_exchange,
+    udp_request, with_nodes, within,
 };
 
 const SERVICE: Ipv4Addr = Ipv4Addr::new(10, 128, 0, 2);
@@ -126,6 +127,35 @@ fn tasks_of_a_network_reach_each_other_on_every_node() {
         let mut connection =
             tasks[0].within(|| Connection::open(task_endpoint(address(2)), TEST_TIMEOUT)).unwrap();
         connection.echo(&"x".repeat(100_000)).unwrap();
+    });
+}
+
+/// Each task's namespace stays open and keeps its server, as with a sidecar.
+#[test]
+fn a_successor_gets_the_traffic_of_its_address_with_any_spare_namespace() {
+    with_network(1, |world, net| {
+        let (node, client) = (world.node(1), net.start_task(world, 1, 0));
+        net.set_backends(world, &[1]);
+        let mut kept = Vec::new();
+        let check = |name: &str| {
+            assert_eq!(count_by_server(&client, 3, tcp_request), [(name.to_owned(), 3)].into());
+        };
+        let mut start = |name: &str| {
+            let netns = node.attach_for_primary(name, task_address(1, 1)).unwrap();
+            node.join_overlay(name, NETWORK_NUMBER, address(1)).unwrap();
+            node.set_primary_network(name, NETWORK_NUMBER, address(1), Ipv4Addr::new(10, 128, 0, 1)).unwrap();
+            kept.push((Server::start(&netns, name, TASK_PORT), netns));
+            check(name);
+        };
+        start("first");
+        node.detach_and_notify("first", || start("early")).unwrap();
+        check("early");
+        node.detach("early").unwrap();
+        start("spare");
+        node.detach("spare").unwrap();
+        // Group 79 has the interfaces of all spare namespaces.
+        assert_eq!(world.shell(1, "ip link delete group 79"), Some(0));
+        start("last");
     });
 }
 

@@ -166,7 +166,7 @@ fn start_container(
             Ok(container)
         }
         Err(error) => {
-            detach_network(network, &name);
+            detach_network(network, &name, || {});
             containers.node.tasks.upsert(task, LocalTask::release);
             Err(error)
         }
@@ -274,12 +274,15 @@ async fn watch_exit(containers: Arc<Containers>, task: TaskId, container: Arc<Co
             return;
         }
     }
+    // Detach the network first: a replacement may already be waiting for the same host port.
+    if let Some(network) = containers.data_path.network_if_open() {
+        let (on_free, freed) = tokio::sync::oneshot::channel::<()>();
+        let detach = move || detach_network(&network, &task.to_string(), || drop(on_free));
+        containers.node.task_tracker.spawn_blocking(detach);
+        let _ = freed.await;
+    }
     let worker = Arc::clone(&containers);
     let exit = tokio::task::spawn_blocking(move || {
-        // Detach the network first: a replacement may already be waiting for the same host port.
-        if let Some(network) = worker.data_path.network_if_open() {
-            detach_network(&network, &task.to_string());
-        }
         let killed_for = worker.node.tasks.with_task(task, |local| {
             local.release();
             let by_operator = std::mem::take(&mut local.is_killed).then_some(Exit::Killed);
@@ -334,8 +337,8 @@ fn exit_from_outcome(outcome: Outcome) -> Exit {
     }
 }
 
-fn detach_network(network: &NodeNetwork, name: &str) {
-    if let Err(error) = network.detach(name) {
+fn detach_network(network: &NodeNetwork, name: &str, on_free: impl FnOnce()) {
+    if let Err(error) = network.detach_and_notify(name, on_free) {
         tracing::warn!(task.id = name, error = chain(&error), "cannot fully remove the task's network");
     }
 }

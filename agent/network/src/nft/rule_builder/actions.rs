@@ -14,6 +14,10 @@ impl RuleBuilder {
         self.add("drop", [make::verdict(Verdict::Drop)])
     }
 
+    pub fn goto(self, chain: &str) -> Self {
+        self.add(format!("goto {chain}"), [make::goto(chain)])
+    }
+
     pub fn reject(self) -> Self {
         self.add("reject", [make::reject()])
     }
