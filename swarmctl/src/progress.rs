@@ -34,8 +34,11 @@ pub use task_status::{TASK_STATES, reason as task_reason, state_name as task_sta
 /// How often the progress is redrawn and checked for a stall.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(250);
 
+/// More services are drawn only every [`REDRAW_INTERVAL`], because drawing all of them at each event takes quadratic time.
+const MAX_INSTANTLY_DRAWN: usize = 20;
+
 /// How long all tasks must run unchanged to count as started. A bad command usually fails within this time.
-const SETTLE_TIME: Duration = Duration::from_millis(250);
+pub const SETTLE_TIME: Duration = Duration::from_millis(250);
 
 /// Extra waiting time for a task to start, and for the rollback that follows a missed readiness deadline.
 const DEADLINE_MARGIN: Duration = Duration::from_mins(1);
@@ -152,6 +155,7 @@ pub struct ProgressWatcher<'a> {
     display: ProgressDisplay,
     started_at: Instant,
     deadline: Instant,
+    settle_time: Duration,
     redraw_ticks: Interval,
     ctrl_c: Pin<Box<dyn Future<Output = ()> + Send>>,
 }
@@ -181,6 +185,7 @@ impl<'a> ProgressWatcher<'a> {
             display: ProgressDisplay::new(args.quiet),
             started_at,
             deadline: started_at + timeout,
+            settle_time: SETTLE_TIME,
             redraw_ticks: tokio::time::interval(REDRAW_INTERVAL),
             ctrl_c: Box::pin(wait_for_ctrl_c()),
         };
@@ -190,10 +195,15 @@ impl<'a> ProgressWatcher<'a> {
         Ok(watcher)
     }
 
+    pub fn set_settle_time(&mut self, time: Duration) {
+        self.settle_time = time;
+    }
+
     /// Waits for the next change or redraw, once the initial state has arrived. Fails on a timeout or Ctrl-C.
     pub async fn next(&mut self) -> Result<()> {
         loop {
             let settles_at = self.settles_at().filter(|at| *at > Instant::now());
+            let mut draws = self.services.len() <= MAX_INSTANTLY_DRAWN;
             tokio::select! {
                 Some((number, event)) = self.events.next() => match event {
                     Some(event) => self.services[number].apply(event, Instant::now()),
@@ -204,7 +214,7 @@ impl<'a> ProgressWatcher<'a> {
                         self.watch(number).await?;
                     }
                 },
-                _ = self.redraw_ticks.tick() => {}
+                _ = self.redraw_ticks.tick() => draws = true,
                 () = tokio::time::sleep_until(settles_at.unwrap_or(self.deadline).into()), if settles_at.is_some() => {}
                 () = tokio::time::sleep_until(self.deadline.into()) => return Err(self.timeout_failure()),
                 () = &mut self.ctrl_c => {
@@ -212,14 +222,24 @@ impl<'a> ProgressWatcher<'a> {
                     return Err(failure.hint(&self.subject.details_command));
                 }
             }
-            if self.services.iter().all(|progress| progress.has_initial_state) {
-                self.display.update(&self.services, self.goal, self.started_at.elapsed());
+            if self.has_initial_state() {
+                if draws {
+                    self.draw();
+                }
                 return Ok(());
             }
         }
     }
 
-    /// Whether all services are up and have not changed for [`SETTLE_TIME`].
+    fn has_initial_state(&self) -> bool {
+        self.services.iter().all(|progress| progress.has_initial_state)
+    }
+
+    fn draw(&mut self) {
+        self.display.update(&self.services, self.goal, self.started_at.elapsed());
+    }
+
+    /// Whether all services are up and have not changed for the settle time.
     pub fn has_settled(&self) -> bool {
         self.is_unchanged() && self.services.iter().all(ServiceProgress::is_up)
     }
@@ -229,7 +249,7 @@ impl<'a> ProgressWatcher<'a> {
     }
 
     fn settles_at(&self) -> Option<Instant> {
-        Some(self.services.iter().map(ServiceProgress::changed_at).max()? + SETTLE_TIME)
+        Some(self.services.iter().map(ServiceProgress::changed_at).max()? + self.settle_time)
     }
 
     /// Whether a service has rolled back since `time`, in microseconds by the managers' clock.
@@ -287,6 +307,9 @@ impl<'a> ProgressWatcher<'a> {
     }
 
     pub fn finish(mut self) {
+        if self.services.len() > MAX_INSTANTLY_DRAWN && self.has_initial_state() {
+            self.draw();
+        }
         self.display.finish();
         if !self.goal.stops_tasks() && self.services.iter().any(canary::is_canary_waiting) {
             // The notice is printed even with --quiet, because the exit code does not show that the update is

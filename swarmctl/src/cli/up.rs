@@ -1,5 +1,7 @@
 //! The arguments of `up`, `down`, `compose create` and `compose scale`.
 
+use std::time::Duration;
+
 use clap::{Args, ValueEnum};
 
 use super::{DeployArgs, ProjectArgs, StackSpecArgs, StopTimeout, WaitArgs};
@@ -28,6 +30,9 @@ pub struct UpArgs {
     /// Wait until the new tasks have run without failure for their update monitor period, as stack deploy does [default: wait until all have run for 250ms]
     #[arg(long)]
     pub monitor: bool,
+    /// How long all new tasks must have run, up to their monitor period; 0 is fastest, but misses a program that exits at once; no effect in exact mode or the foreground [default: 250ms]
+    #[arg(long, value_parser = parse::duration, value_name = "DURATION", conflicts_with = "monitor")]
+    pub settle: Option<Duration>,
     /// Only show what would change, like stack plan
     #[arg(long)]
     pub dry_run: bool,

@@ -72,7 +72,7 @@ pub async fn deploy_prerequisites(
             .start(client, wait.quiet)
             .await?;
         let until =
-            if monitored_services.is_empty() { FollowUntil::Settled } else { FollowUntil::MonitoringDone };
+            if monitored_services.is_empty() { FollowUntil::SETTLED } else { FollowUntil::MonitoringDone };
         roll_out_dependencies(client, request, &own, until, wait).await?;
     }
     use_deployed_files(client, &mut own).await?;

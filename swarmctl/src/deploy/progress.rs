@@ -1,5 +1,6 @@
 //! Follows a deployment until all its tasks run, then prints its addresses and the command that undoes it.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use swarm_model::{PortMode, PortRange};
@@ -14,7 +15,7 @@ use crate::cli::WaitArgs;
 use crate::client::Client;
 use crate::failure::{Failure, FailureCode, Result};
 use crate::progress::{
-    Goal, ProgressWatcher, WaitSubject, check_running, describe_closed_port, unhealthy_reason,
+    Goal, ProgressWatcher, SETTLE_TIME, WaitSubject, check_running, describe_closed_port, unhealthy_reason,
     warn_of_port_conflicts, warn_of_waived_ports,
 };
 use crate::route_auth::require_auth_services;
@@ -27,12 +28,16 @@ const PORT_RESCAN_TIME: Duration = Duration::from_secs(7);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FollowUntil {
-    /// Waits until all tasks have run briefly, while the managers keep monitoring them.
+    /// Waits until all tasks have run for this time, while the managers keep monitoring them.
     ///
     /// After any task restart, this behaves like `MonitoringDone`.
-    Settled,
+    Settled(Duration),
     /// Waits until the managers report the deployment's result.
     MonitoringDone,
+}
+
+impl FollowUntil {
+    pub const SETTLED: Self = Self::Settled(SETTLE_TIME);
 }
 
 pub struct Rollout<'a> {
@@ -172,32 +177,40 @@ async fn awaited_services(
     stack: &v1::Stack,
     rollout: &Rollout<'_>,
 ) -> Result<Vec<v1::Service>> {
-    let is_changed = |service: &&String| {
-        rollout.changes.iter().any(|change| change.kind == "service" && change.name == **service)
-    };
-    let mut shown: Vec<&String> = stack.services.iter().filter(is_changed).collect();
-    if shown.is_empty() || rollout.supersedes_previous {
-        // An earlier deployment is still in progress, so wait for all of the stack's services.
-        shown = stack.services.iter().collect();
-    }
-    let mut services = Vec::new();
-    for name in shown {
-        match client.services().get(v1::GetServiceRequest { service: name.clone() }).await {
-            Ok(service) => services.push(service.into_inner()),
-            Err(status) if status.code() == Status::NotFound => {}
-            Err(status) => return Err(status.into()),
-        }
-    }
-    // The managers also wait for an earlier canary update of a service that this deployment does not change.
-    for service in services_of(client, stack).await? {
+    let changed =
+        rollout.changes.iter().filter(|it| it.kind == "service" && stack.services.contains(&it.name));
+    let changed: BTreeSet<&str> = changed.map(|change| change.name.as_str()).collect();
+    // If an earlier deployment is still in progress, all of the stack's services are awaited.
+    let awaits_all = changed.is_empty() || rollout.supersedes_previous;
+    let mut services = services_of(client, stack).await?;
+    services.retain(|service| {
+        // The managers also wait for an earlier canary update of a service that this deployment does not change.
         let has_canary = service.update.as_ref().is_some_and(|update| update.canary.is_some());
-        if has_canary && services.iter().all(|it| it.id != service.id) {
-            services.push(service);
-        }
-    }
+        awaits_all || has_canary || changed.contains(service.name())
+    });
+    services.sort_by(|a, b| a.name().cmp(b.name()));
     // Scheduled jobs are not awaited.
     services.retain(|service| service.spec.as_ref().is_some_and(|spec| spec.schedule.is_none()));
     Ok(services)
+}
+
+async fn start_watcher<'a>(
+    client: &'a Client,
+    stack: &v1::Stack,
+    rollout: &Rollout<'_>,
+    wait: &WaitArgs,
+) -> Result<(ProgressWatcher<'a>, FollowUntil)> {
+    let name = &stack.name;
+    let services = awaited_services(client, stack, rollout).await?;
+    // With canary updates, wait for the full result: a later canary can roll back only to a finished deployment.
+    let has_canary = services.iter().any(|it| it.spec.as_ref().is_some_and(|spec| spec.canary.is_some()));
+    let until = if has_canary { FollowUntil::MonitoringDone } else { rollout.until };
+    let subject = WaitSubject { name: name.clone(), details_command: format!("swarmctl stack ps {name}") };
+    let mut watcher = ProgressWatcher::start(client, services, Goal::Updated, subject, wait).await?;
+    if let FollowUntil::Settled(time) = until {
+        watcher.set_settle_time(time);
+    }
+    Ok((watcher, until))
 }
 
 /// Waits until the managers report the rollout's result or, with `Settled`, until all tasks have run briefly.
@@ -208,12 +221,7 @@ async fn watch_rollout(
     wait: &WaitArgs,
 ) -> Result<Option<v1::Stack>> {
     let name = stack.name.clone();
-    let services = awaited_services(client, &stack, rollout).await?;
-    // With canary updates, wait for the full result: a later canary can roll back only to a finished deployment.
-    let has_canary = services.iter().any(|it| it.spec.as_ref().is_some_and(|spec| spec.canary.is_some()));
-    let until = if has_canary { FollowUntil::MonitoringDone } else { rollout.until };
-    let subject = WaitSubject { name: name.clone(), details_command: format!("swarmctl stack ps {name}") };
-    let mut watcher = ProgressWatcher::start(client, services, Goal::Updated, subject, wait).await?;
+    let (mut watcher, until) = start_watcher(client, &stack, rollout, wait).await?;
     let mut last_poll = Instant::now();
     let (started_at, mut log_tail) = (stack.meta.unwrap_or_default().updated_at, None);
     let (own, mut has_settled, mut is_held) = (stack.clone(), false, false);
@@ -265,7 +273,7 @@ async fn watch_rollout(
         has_settled = false;
         while !has_settled && last_poll.elapsed() < POLL_INTERVAL {
             watcher.next().await?;
-            has_settled = until == FollowUntil::Settled
+            has_settled = until != FollowUntil::MonitoringDone
                 && stack.state() == State::Deploying
                 && watcher.has_settled()
                 && !watcher.has_rolled_back(started_at);

@@ -282,9 +282,12 @@ fn a_crash_after_up_has_returned_is_rolled_back_and_reported() {
 fn an_explicit_monitor_period_is_waited_for() {
     let shop = Project::start(&compose_running("sleep 1d", ""));
     shop.ok("stack deploy");
-    for (command, keys) in
-        [("up", "deploy: {update_config: {monitor: 5s}}"), ("up --monitor", ""), ("stack deploy", "")]
-    {
+    for (command, keys) in [
+        ("up", "deploy: {update_config: {monitor: 5s}}"),
+        ("up --monitor", ""),
+        ("up --settle 5s", ""),
+        ("stack deploy", ""),
+    ] {
         shop.write("compose.yaml", &compose_running("sleep 1; exit 3", keys));
         assert_eq!(shop.run(command).code, 4, "{command} {keys}");
     }

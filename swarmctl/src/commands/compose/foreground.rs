@@ -34,7 +34,7 @@ pub async fn up(
     let (startup, since) =
         (Startup::begin(client).await?, jiff::Timestamp::now().as_microsecond().unsigned_abs());
     (args.wait.detach, args.keep_failed) = (true, true);
-    let stack = apply::deploy(client, &args, names, FollowUntil::Settled, ExitedServicePolicy::Rerun).await?;
+    let stack = apply::deploy(client, &args, names, FollowUntil::SETTLED, ExitedServicePolicy::Rerun).await?;
     let mut signals = TerminationSignals::install()?;
     let full_name = |name: &String| format!("{}_{name}", stack.name);
     let all: Vec<String> = stack.services.iter().map(|spec| spec.name.clone()).collect();

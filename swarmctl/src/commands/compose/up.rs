@@ -61,7 +61,8 @@ pub async fn run(client: &Client, args: UpArgs) -> Result<ExitCode> {
     }
     // In exact mode, `-d` only keeps the logs from being shown.
     deploy.wait.detach &= !deploy.wait_anyway && !is_exact;
-    let until = if args.monitor { FollowUntil::MonitoringDone } else { FollowUntil::Settled };
+    let settled = args.settle.map_or(FollowUntil::SETTLED, FollowUntil::Settled);
+    let until = if args.monitor { FollowUntil::MonitoringDone } else { settled };
     apply::deploy(client, &deploy, &services, until, ExitedServicePolicy::Rerun).await?;
     Ok(ExitCode::SUCCESS)
 }

@@ -50,7 +50,7 @@ fn deploy_args(project: &ProjectArgs, quiet: bool) -> Result<DeployArgs> {
 }
 
 async fn deploy(client: &Client, args: &DeployArgs, services: &[String]) -> Result<()> {
-    Box::pin(apply::deploy(client, args, services, FollowUntil::Settled, ExitedServicePolicy::Rerun))
+    Box::pin(apply::deploy(client, args, services, FollowUntil::SETTLED, ExitedServicePolicy::Rerun))
         .await
         .map(drop)
 }

@@ -2,6 +2,7 @@
 //!
 //! Both tools get the same file and image. They alternate, so that changes in machine load affect both.
 //! Compose also runs with `--detach`, because `--wait` first polls the containers 500 ms after they have started.
+//! `--settle 0` is our counterpart, which does not wait for an immediate exit either.
 
 use std::path::Path;
 use std::process::Command;
@@ -37,10 +38,11 @@ pub(super) fn run(rounds: u32) -> anyhow::Result<Report> {
     // The first round of each tool only warms the caches.
     run_round(&swarmctl, "--wait", &until_monitored, &file, &mut Samples::default())?;
     run_round(&compose, "--detach", &|| {}, &file, &mut Samples::default())?;
-    let [mut ours, mut waiting, mut detached] = <[Samples; 3]>::default();
+    let [mut ours, mut waiting, mut unsettled, mut detached] = <[Samples; 4]>::default();
     for _ in 0..rounds {
         run_round(&swarmctl, "--wait", &until_monitored, &file, &mut ours)?;
         run_round(&compose, "--wait", &|| {}, &file, &mut waiting)?;
+        run_round(&swarmctl, "--settle=0", &until_monitored, &file, &mut unsettled)?;
         run_round(&compose, "--detach", &|| {}, &file, &mut detached)?;
     }
     drop(docker);
@@ -48,8 +50,12 @@ pub(super) fn run(rounds: u32) -> anyhow::Result<Report> {
     let mut report = Report::new(&["UP", "FIGURE", "OF"]);
     let kinds = [("five services from nothing", "fresh"), ("one changed variable", "changed")];
     for (index, (label, key)) in kinds.into_iter().enumerate() {
-        for (flag, suffix, theirs) in [("--wait", "", &waiting), ("--detach", "_detach", &detached)] {
-            let (label, key) = (format!("{label}, against {flag}"), format!("{key}{suffix}"));
+        for (flags, suffix, ours, theirs) in [
+            ("against --wait", "", &ours, &waiting),
+            ("against --detach", "_detach", &ours, &detached),
+            ("--settle 0 against --detach", "_unsettled", &unsettled, &detached),
+        ] {
+            let (label, key) = (format!("{label}, {flags}"), format!("{key}{suffix}"));
             report.compare_with_docker(&label, &key, &ours[index], &theirs[index])?;
         }
     }
