@@ -222,7 +222,6 @@ async fn watch_rollout(
 ) -> Result<Option<v1::Stack>> {
     let name = stack.name.clone();
     let (mut watcher, until) = start_watcher(client, &stack, rollout, wait).await?;
-    let mut last_poll = Instant::now();
     let (started_at, mut log_tail) = (stack.meta.unwrap_or_default().updated_at, None);
     let (own, mut has_settled, mut is_held) = (stack.clone(), false, false);
     let mut crashes = failure_logs::CrashReporter::new(started_at, wait);
@@ -270,6 +269,8 @@ async fn watch_rollout(
             }
         }
         crashes.print_new(client, &stack, &mut watcher).await;
+        // The interval starts after all requests, because only the watcher notices Ctrl-C and the timeout.
+        let last_poll = Instant::now();
         has_settled = false;
         while !has_settled && last_poll.elapsed() < POLL_INTERVAL {
             watcher.next().await?;
@@ -279,7 +280,6 @@ async fn watch_rollout(
                 && !watcher.has_rolled_back(started_at);
         }
         is_held = watcher.is_canary_waiting() && !watcher.has_rolled_back(started_at);
-        last_poll = Instant::now();
         stack = get(client, &name).await?;
     }
     watcher.finish();
