@@ -61,7 +61,7 @@ pub struct TaskFlags {
     /// Limit of processes and threads (0: the default, 4096)
     #[arg(long, value_name = "N")]
     limit_pids: Option<u64>,
-    /// Size limit of the container's writable layer, e.g. 2g; volumes do not count (0: no limit)
+    /// Size limit of the container's writable layer, e.g. 2g; named volumes do not count (0: no limit)
     #[arg(long, value_parser = parse::bytes, value_name = "BYTES")]
     limit_disk: Option<u64>,
     /// CPUs to reserve on the node, e.g. 0.5
