@@ -32,19 +32,17 @@ pub enum Action {
     RollBackStack,
     StopStack,
     StartStack,
-    UndoDeployment,
     BackUp,
     ListBackups,
 }
 
 impl Action {
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 7] = [
         Self::Scale,
         Self::RollBackService,
         Self::RollBackStack,
         Self::StopStack,
         Self::StartStack,
-        Self::UndoDeployment,
         Self::BackUp,
         Self::ListBackups,
     ];
@@ -52,9 +50,7 @@ impl Action {
     pub fn object_kind(self) -> ObjectKind {
         match self {
             Self::Scale | Self::RollBackService => ObjectKind::Service,
-            Self::RollBackStack | Self::StopStack | Self::StartStack | Self::UndoDeployment => {
-                ObjectKind::Stack
-            }
+            Self::RollBackStack | Self::StopStack | Self::StartStack => ObjectKind::Stack,
             Self::BackUp | Self::ListBackups => ObjectKind::Volume,
         }
     }
@@ -65,7 +61,6 @@ impl Action {
             Self::RollBackService | Self::RollBackStack => "rollback",
             Self::StopStack => "stop",
             Self::StartStack => "start",
-            Self::UndoDeployment => "undo",
             Self::BackUp => "backup",
             Self::ListBackups => "backups",
         }

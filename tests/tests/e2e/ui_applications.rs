@@ -26,7 +26,8 @@ pub fn check_applications(browser: &mut Browser, cluster: &Cluster, origin: &str
     wait_text(browser, "#logs", "<b>version first");
     deploy_shop(cluster, "third");
     wait_text(browser, "#logs", "<b>version third");
-    run_action(browser, "undo", "shop is running", "revision 5");
+    wait_text(browser, "#actions [href$='to=3']", "Undo");
+    run_action(browser, "rollback", "shop is running", "revision 5");
     cluster.wait_text(1, "exec shop_db env", 0, "VERSION=first");
     run_action(browser, "stop", "shop_db", "stopped");
     cluster.wait_running("shop_db", 0);
@@ -36,7 +37,7 @@ pub fn check_applications(browser: &mut Browser, cluster: &Cluster, origin: &str
 
 /// Uses a button on the page of `shop`, and returns to that page.
 fn run_action(browser: &mut Browser, verb: &str, output: &str, summary: &str) {
-    follow(browser, &format!("#actions [href$='/{verb}']"), &format!("/find/stack/shop/{verb}"));
+    follow(browser, &format!("#actions [href*='/{verb}']"), &format!("/find/stack/shop/{verb}"));
     confirm(browser, "main", output);
     follow(browser, "main p a", "/stack/shop");
     wait_text(browser, "#summary", summary);

@@ -36,25 +36,26 @@ pub fn service_actions(ctx: &RenderContext<'_>, service: Option<&v1::ServiceSumm
 /// Renders the actions that would change the stack. The managers send a scoped operator only the stacks of the scope.
 pub fn stack_actions(ctx: &RenderContext<'_>, application: &Application<'_>) -> Markup {
     let stopped = application.stopped_services();
-    let revisions = application.stack.and_then(|it| it.revisions.split_last());
-    let can_undo = revisions.is_some_and(|(last, earlier)| {
-        !last.is_automatic_rollback
-            && earlier
-                .iter()
-                .any(|it| !matches!(it.outcome(), Outcome::Failed | Outcome::SupersededDuringCanary))
-    });
-    let actions = [
-        (Action::StartStack, "Start…", stopped > 0),
-        (Action::StopStack, "Stop…", stopped < application.services.len()),
-        (Action::UndoDeployment, "Undo last deployment…", can_undo),
-    ];
+    let url = |action: Action| action.url(application.name);
     html! {
         div.buttons #actions {
-            @for (action, title, applies) in actions {
-                @if applies && ctx.access_level == AccessLevel::RunCommands { a href=(action.url(application.name)) { (title) } }
+            @if ctx.access_level == AccessLevel::RunCommands {
+                @if stopped > 0 { a href=(url(Action::StartStack)) { "Start…" } }
+                @if stopped < application.services.len() { a href=(url(Action::StopStack)) { "Stop…" } }
+                @if let Some(number) = application.stack.and_then(undo_target) {
+                    a href={ (url(Action::RollBackStack)) "?to=" (number) } { "Undo last deployment…" }
+                }
             }
         }
     }
+}
+
+/// The command names this revision, so that a deployment before the confirmation cannot change its result.
+fn undo_target(stack: &v1::Stack) -> Option<u64> {
+    let (_, earlier) = stack.revisions.split_last().filter(|(last, _)| !last.is_automatic_rollback)?;
+    let target =
+        earlier.iter().rfind(|it| !matches!(it.outcome(), Outcome::Failed | Outcome::SupersededDuringCanary));
+    target.map(|it| it.number)
 }
 
 pub fn service_revisions(

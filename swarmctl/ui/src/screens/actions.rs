@@ -4,16 +4,25 @@ use maud::html;
 
 use super::Screen;
 use super::search::command_offer;
+use crate::applications::Application;
 use crate::parts::{RenderContext, command_line, headline};
 use crate::run_command::CommandRunner;
+use crate::text::sanitize;
 use crate::view::{Action, View, object_url};
 
 pub fn action_screen(ctx: &RenderContext<'_>, runner: &CommandRunner, action: Action, name: &str) -> Screen {
     let url = object_url(action.object_kind(), name).unwrap_or_default();
     let line = action_command(ctx.view, action, name);
+    let stack = Application::of_stack(ctx.overview, name, None);
     let main = html! {
         @match &line {
-            Ok(line) => (command_offer(ctx, runner, line, effect(action))),
+            Ok(line) => {
+                @if let Some(problem) = stack.interrupted_restore(ctx.overview).filter(|_| action == Action::StartStack) {
+                    (headline(None, "A restore of this stack was interrupted", &html! { (sanitize(&problem.cause)) }))
+                } @else {
+                    (command_offer(ctx, runner, line, &effect(action, &stack)))
+                }
+            },
             Err(reason) => (headline(None, "The form is incomplete or invalid", &html! { (reason) })),
         }
         p { a href=(url) { "Back to " (name) } }
@@ -22,18 +31,23 @@ pub fn action_screen(ctx: &RenderContext<'_>, runner: &CommandRunner, action: Ac
 }
 
 /// Describes the effect of an action whose command does not show it.
-fn effect(action: Action) -> &'static str {
+fn effect(action: Action, stack: &Application<'_>) -> String {
     match action {
-        Action::StopStack => "All services of the stack stop until you start them. Volumes keep their data.",
-        Action::StartStack => "The stopped and exited services of the stack start, dependencies first.",
-        Action::UndoDeployment => {
-            "The stack returns to the newest earlier revision that succeeded. The data in its volumes is not rolled back."
+        Action::StopStack => {
+            "All services of the stack stop until you start them. Volumes keep their data.".to_owned()
         }
-        Action::Scale
-        | Action::RollBackService
-        | Action::RollBackStack
-        | Action::BackUp
-        | Action::ListBackups => "",
+        Action::StartStack => {
+            let idle = stack.services.iter().filter(|it| it.running == 0);
+            let names: Vec<&str> = idle.map(|it| it.name.as_str()).collect();
+            format!(
+                "Stopped and exited services start, including migrations. Not running now: {}.",
+                names.join(", ")
+            )
+        }
+        Action::RollBackStack => {
+            "All later deployments are undone. The data in volumes is not rolled back.".to_owned()
+        }
+        Action::Scale | Action::RollBackService | Action::BackUp | Action::ListBackups => String::new(),
     }
 }
 
@@ -68,7 +82,6 @@ fn action_command(view: &View, action: Action, name: &str) -> Result<String, Str
         Action::RollBackStack => rollback("stack rollback"),
         Action::StopStack => Ok(command_line("compose", &[("-p", name.to_owned())], "stop")),
         Action::StartStack => Ok(command_line("compose", &[("-p", name.to_owned())], "start")),
-        Action::UndoDeployment => Ok(command_line("stack rollback", &[], name)),
         Action::BackUp => with_destination("volume backup", "--to"),
         Action::ListBackups => with_destination("volume backups", "--from"),
     }

@@ -96,7 +96,7 @@ async fn a_stack_page_shows_no_secret_value_and_no_revision_of_a_service() {
 async fn a_stack_offers_only_the_actions_that_would_change_it() {
     for (stopped, health, revisions, expected) in [
         ("none", "> healthy", 1, &["stop"][..]),
-        ("shop_db", "> partly stopped", 2, &["start", "stop", "undo"]),
+        ("shop_db", "> partly stopped", 2, &["start", "stop", "rollback?to=1"]),
         ("shop", "> stopped", 3, &["start"]),
     ] {
         let (mut responses, mut stack) = (objects::responses(""), objects::stack());
@@ -108,6 +108,17 @@ async fn a_stack_offers_only_the_actions_that_would_change_it() {
         let links = between(&page, r#"id="actions""#, "</div>").split("/find/stack/shop/").skip(1);
         assert_eq!(links.filter_map(|it| it.split('"').next()).collect::<Vec<_>>(), expected);
     }
+}
+
+#[tokio::test]
+async fn start_names_the_idle_services_and_is_not_offered_after_an_interrupted_restore() {
+    let mut overview = sample_cluster::shop();
+    overview.services.iter_mut().for_each(|it| it.running = (it.name != "shop_db").into());
+    let path = "/find/stack/shop/start";
+    Browser::open(overview.clone()).await.expect(path, &["Run this command?", "now: shop_db."]).await;
+    overview.problems.iter_mut().for_each(|it| it.id = format!("hold {}", it.id));
+    let page = Browser::open(overview).await.expect(path, &["was interrupted"]).await;
+    assert!(!between(&page, "<main", "</main>").contains("<button"), "{page}");
 }
 
 #[tokio::test]

@@ -368,7 +368,6 @@ async fn a_form_offers_its_command_only_if_it_is_valid_and_the_operator_may_run_
         ("service/web/scale?replicas=0", "service scale web=0"),
         ("service/web/rollback?to=2", "service rollback --to 2 web"),
         ("stack/shop/rollback?to=1", "stack rollback --to 1 shop"),
-        ("stack/shop/undo", "stack rollback shop"),
         ("stack/shop/stop", "compose -p shop stop"),
         ("stack/--help%20x/start", "compose -p='--help x' start"),
         ("volume/db/backup?to=/a+--every+1s&secret=", "volume backup --to '/a --every 1s' db"),
@@ -393,9 +392,7 @@ async fn a_form_offers_its_command_only_if_it_is_valid_and_the_operator_may_run_
     {
         let page = reader.expect(path, &[part]).await;
         assert!(
-            ["/stop", "/start", "/undo", "/rollback", "/scale", "/backup"]
-                .iter()
-                .all(|form| !page.contains(form)),
+            ["/stop", "/start", "/rollback", "/scale", "/backup"].iter().all(|form| !page.contains(form)),
             "{page}"
         );
     }
