@@ -33,7 +33,9 @@ impl Command {
             Self::Stop(args) if args.target.services.is_empty() => {
                 to_compose_command(ComposeCommand::Stop(args))
             }
-            Self::Start(args) if args.services.is_empty() => to_compose_command(ComposeCommand::Start(args)),
+            Self::Start(args) if args.services.is_empty() => {
+                to_compose_command(ComposeCommand::Start { target: args, refuse_mixed_data: false })
+            }
             Self::Kill(args) if args.target.services.is_empty() => {
                 to_compose_command(ComposeCommand::Kill { kill: args, remove_orphans: false })
             }

@@ -93,7 +93,13 @@ pub enum ComposeCommand {
     /// Stop the project's services, and keep their settings and data
     Stop(StopArgs),
     /// Start the project's stopped services, without applying changes to the files
-    Start(ServicesArgs),
+    Start {
+        #[command(flatten)]
+        target: ServicesArgs,
+        /// Fail instead of starting a service on the mixed data of an interrupted restore
+        #[arg(long)]
+        refuse_mixed_data: bool,
+    },
     /// Send a signal to PID 1 of the project's running tasks; SIGKILL also stops the services
     Kill {
         #[command(flatten)]

@@ -53,7 +53,7 @@ pub fn complete(mut command: Command) -> Option<Command> {
             ComposeCommand::Down(args) => (&mut args.stop, &mut args.wait),
             ComposeCommand::Stop(StopArgs { stop, target }) => (stop, &mut target.wait),
             ComposeCommand::Restart(args) => (&mut args.stop, &mut args.wait),
-            ComposeCommand::Start(_) => return Some(command),
+            ComposeCommand::Start { .. } => return Some(command),
             _ => return None,
         },
         Command::Up(args) => (&mut args.stop, &mut args.deploy.wait),

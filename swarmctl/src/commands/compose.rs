@@ -23,6 +23,7 @@ use crate::client::Client;
 use crate::compose_mode::COMPOSE_VERSION;
 use crate::containers::is_one_off;
 use crate::failure::{Failure, Result};
+use crate::services::control::MixedDataPolicy;
 
 pub async fn run(client: &Client, ComposeArgs { project, global, command }: ComposeArgs) -> Result<ExitCode> {
     if global.dry_run && !only_reads(&command) {
@@ -41,7 +42,10 @@ pub async fn run(client: &Client, ComposeArgs { project, global, command }: Comp
         ComposeCommand::Push(args) => build::push(client, &project, &args).await?,
         ComposeCommand::Restart(args) => lifecycle::restart(client, &project, &args).await?,
         ComposeCommand::Stop(args) => lifecycle::stop(client, &project, &args).await?,
-        ComposeCommand::Start(args) => lifecycle::start(client, &project, &args).await?,
+        ComposeCommand::Start { target, refuse_mixed_data } => {
+            let policy = if refuse_mixed_data { MixedDataPolicy::Refuse } else { MixedDataPolicy::Accept };
+            lifecycle::start(client, &project, &target, policy).await?
+        }
         ComposeCommand::Kill { kill, remove_orphans } => {
             lifecycle::kill(client, &project, &kill, remove_orphans).await?
         }
@@ -89,7 +93,7 @@ async fn dry_run(client: &Client, project: &ProjectArgs, command: &ComposeComman
         ComposeCommand::Down(args) if args.volumes => ("remove, with its volumes,", &args.services),
         ComposeCommand::Down(args) => ("remove", &args.services),
         ComposeCommand::Stop(args) => ("stop", &args.target.services),
-        ComposeCommand::Start(args) => ("start", &args.services),
+        ComposeCommand::Start { target, .. } => ("start", &target.services),
         ComposeCommand::Restart(args) => ("restart", &args.services),
         ComposeCommand::Kill { kill, .. } => ("signal", &kill.target.services),
         ComposeCommand::Pause { services } => ("pause", services),

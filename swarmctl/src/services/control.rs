@@ -53,7 +53,23 @@ pub async fn stop(client: &Client, names: &[String], wait: &WaitArgs) -> Result<
     Ok(())
 }
 
+/// Whether a service starts although an interrupted restore has replaced only some of its data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MixedDataPolicy {
+    Accept,
+    Refuse,
+}
+
 pub async fn start(client: &Client, names: &[String], wait: &WaitArgs) -> Result<()> {
+    start_with(client, names, MixedDataPolicy::Accept, wait).await
+}
+
+pub async fn start_with(
+    client: &Client,
+    names: &[String],
+    policy: MixedDataPolicy,
+    wait: &WaitArgs,
+) -> Result<()> {
     let reruns_dependencies = older_managers::has_format_14(client).await?;
     let is_required = |other: &v1::ServiceSpec, selected: &v1::ServiceSpec| {
         let required = selected.depends_on.iter().any(|it| it.required && it.service == other.name);
@@ -65,7 +81,7 @@ pub async fn start(client: &Client, names: &[String], wait: &WaitArgs) -> Result
     let named = select_services(client, names, |_, _| false).await?;
     let (mut started, mut awaited) = (Vec::new(), Vec::new());
     for spec in &specs {
-        let service = match start_service(client, spec).await? {
+        let service = match start_service(client, spec, policy).await? {
             Some(service) => service,
             None if named.iter().any(|it| it.name == spec.name) => super::get(client, &spec.name).await?,
             None => continue,
@@ -91,13 +107,23 @@ pub async fn start(client: &Client, names: &[String], wait: &WaitArgs) -> Result
 }
 
 /// Starts a stopped, asleep or exited service. Returns `None` if the service needed no change.
-async fn start_service(client: &Client, spec: &v1::ServiceSpec) -> Result<Option<v1::Service>> {
+async fn start_service(
+    client: &Client,
+    spec: &v1::ServiceSpec,
+    policy: MixedDataPolicy,
+) -> Result<Option<v1::Service>> {
     let mut service = match spec.stopped {
         true => super::edit_spec(client, &spec.name, |spec| spec.stopped = false).await?,
         false => super::get(client, &spec.name).await?,
     };
     let lifecycle = service.current_lifecycle();
     if lifecycle == Lifecycle::MixedData {
+        if policy == MixedDataPolicy::Refuse {
+            let failure = Failure::failed(format!("service {} was not started", spec.name));
+            return Err(failure
+                .cause("it has the mixed data of an interrupted restore")
+                .hint("swarmctl status"));
+        }
         eprintln!("warning: service {} starts with the mixed data of an interrupted restore", spec.name);
         client.volumes().accept_mixed_data(v1::AcceptMixedDataRequest { service: service.id }).await?;
         service = super::get(client, &spec.name).await?;

@@ -74,11 +74,6 @@ impl<'a> Application<'a> {
         problem.subject.iter().chain(&problem.others).any(|it| self.includes(it))
     }
 
-    /// `start` would accept the mixed data of such a restore. A stopped service's lifecycle does not show it.
-    pub fn interrupted_restore<'o>(&self, overview: &'o v1::ClusterOverview) -> Option<&'o v1::Problem> {
-        overview.problems.iter().find(|it| it.id.starts_with("hold ") && self.has_problem(it))
-    }
-
     pub fn has_operation(&self, operation: &v1::UnderWay) -> bool {
         operation.subject.as_ref().is_some_and(|it| self.includes(it))
     }

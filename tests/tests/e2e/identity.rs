@@ -23,7 +23,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-fn credentials(cluster: &Cluster, number: u16) -> Credentials {
+pub fn credentials(cluster: &Cluster, number: u16) -> Credentials {
     let file = cluster.data(number).join("node.pem");
     Credentials::load(&file).expect("readable").expect("the node has credentials")
 }

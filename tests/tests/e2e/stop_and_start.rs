@@ -1,5 +1,9 @@
 //! Tests the `stop`, `start` and `kill` commands.
 
+use swarm_proto::v1;
+use swarm_proto::v1::volumes_client::VolumesClient;
+use swarm_tests::e2e::Cluster;
+
 use crate::docker_commands::Project;
 
 /// Each service appends its start and its signals to a shared log.
@@ -125,4 +129,38 @@ fn exited_services_run_again_and_down_follows_compose() {
     shop.ok("down -v");
     assert_eq!(shop.ok("volume ls -q"), "");
     shop.0.finish();
+}
+
+/// Reports to the managers, as a client and as node 2, that a restore has ended after the first of two volumes.
+async fn interrupt_restore(cluster: &Cluster) {
+    let dialler = swarm_pki::Dialler::new(&crate::identity::credentials(cluster, 2)).unwrap();
+    let manager = cluster.endpoint(1, swarm_model::MANAGER_PORT).to_string();
+    let mut node = VolumesClient::new(dialler.connect(&manager).await.unwrap());
+    let mut client = VolumesClient::new(cluster.channel(1).await);
+    let (operation, volumes) =
+        (v1::VolumeOperation::Restore.into(), vec!["shop_db".into(), "shop_wal".into()]);
+    client
+        .hold(v1::HoldVolumesRequest { id: "1".into(), operation, volumes, ..Default::default() })
+        .await
+        .unwrap();
+    let update = |event: v1::HoldEvent| v1::UpdateHoldRequest {
+        id: "1".into(),
+        event: event.into(),
+        volume: "shop_db".into(),
+    };
+    node.report_to_hold(update(v1::HoldEvent::Replaced)).await.unwrap();
+    client.update_hold(update(v1::HoldEvent::Finish)).await.unwrap();
+}
+
+#[test]
+fn start_can_refuse_the_mixed_data_of_a_stopped_service() {
+    let cluster = Cluster::start(2).with_busybox();
+    let file = "{services: {db: {image: 'busybox:1', init: true, volumes: ['db:/db', 'wal:/wal']}}, volumes: {db: {}, wal: {}}}";
+    cluster.ctl_ok(&["up", "--settle=0", "-p", "shop", "-f", &cluster.write("compose.yaml", file)]);
+    cluster.ctl_ok("compose -p shop stop");
+    tokio::runtime::Runtime::new().unwrap().block_on(interrupt_restore(&cluster));
+    cluster.ctl_fails("compose -p shop start --refuse-mixed-data", 1, "interrupted restore");
+    assert!(cluster.running("shop_db").is_empty());
+    cluster.ctl("compose -p shop start").assert_exit(0, "starts with the mixed data");
+    cluster.finish();
 }

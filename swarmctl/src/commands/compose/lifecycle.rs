@@ -37,11 +37,16 @@ pub async fn stop(
     stop_timeout::stop(client, &names, *stop, &target.wait).await
 }
 
-pub async fn start(client: &Client, project: &ProjectArgs, args: &ServicesArgs) -> Result<()> {
+pub async fn start(
+    client: &Client,
+    project: &ProjectArgs,
+    args: &ServicesArgs,
+    policy: control::MixedDataPolicy,
+) -> Result<()> {
     let deployed = select(client, project, &args.services).await?.with_dependencies();
     let (state, mut names) = (&deployed.state, deployed.full_names()?);
     if !project.mode.is_exact() {
-        return control::start(client, &names, &args.wait).await;
+        return control::start_with(client, &names, policy, &args.wait).await;
     }
     if state.containers().iter().all(|it| is_one_off(it.service))
         && (deployed.files.is_some() || !names.is_empty())

@@ -55,7 +55,8 @@ fn undo_target(stack: &v1::Stack) -> Option<u64> {
     let (_, earlier) = stack.revisions.split_last().filter(|(last, _)| !last.is_automatic_rollback)?;
     let target =
         earlier.iter().rfind(|it| !matches!(it.outcome(), Outcome::Failed | Outcome::SupersededDuringCanary));
-    target.map(|it| it.number)
+    // The first revision of a preview has no services.
+    target.map(|it| it.number).filter(|number| stack.preview.is_none() || *number > 1)
 }
 
 pub fn service_revisions(

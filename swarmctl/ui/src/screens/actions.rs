@@ -7,7 +7,6 @@ use super::search::command_offer;
 use crate::applications::Application;
 use crate::parts::{RenderContext, command_line, headline};
 use crate::run_command::CommandRunner;
-use crate::text::sanitize;
 use crate::view::{Action, View, object_url};
 
 pub fn action_screen(ctx: &RenderContext<'_>, runner: &CommandRunner, action: Action, name: &str) -> Screen {
@@ -16,13 +15,7 @@ pub fn action_screen(ctx: &RenderContext<'_>, runner: &CommandRunner, action: Ac
     let stack = Application::of_stack(ctx.overview, name, None);
     let main = html! {
         @match &line {
-            Ok(line) => {
-                @if let Some(problem) = stack.interrupted_restore(ctx.overview).filter(|_| action == Action::StartStack) {
-                    (headline(None, "A restore of this stack was interrupted", &html! { (sanitize(&problem.cause)) }))
-                } @else {
-                    (command_offer(ctx, runner, line, &effect(action, &stack)))
-                }
-            },
+            Ok(line) => (command_offer(ctx, runner, line, &effect(action, &stack))),
             Err(reason) => (headline(None, "The form is incomplete or invalid", &html! { (reason) })),
         }
         p { a href=(url) { "Back to " (name) } }
@@ -45,7 +38,8 @@ fn effect(action: Action, stack: &Application<'_>) -> String {
             )
         }
         Action::RollBackStack => {
-            "All later deployments are undone. The data in volumes is not rolled back.".to_owned()
+            "All later deployments and changes of scale are undone. The data in volumes is not rolled back."
+                .to_owned()
         }
         Action::Scale | Action::RollBackService | Action::BackUp | Action::ListBackups => String::new(),
     }
@@ -81,7 +75,9 @@ fn action_command(view: &View, action: Action, name: &str) -> Result<String, Str
         Action::RollBackService => rollback("service rollback"),
         Action::RollBackStack => rollback("stack rollback"),
         Action::StopStack => Ok(command_line("compose", &[("-p", name.to_owned())], "stop")),
-        Action::StartStack => Ok(command_line("compose", &[("-p", name.to_owned())], "start")),
+        Action::StartStack => {
+            Ok(command_line("compose", &[("-p", name.to_owned())], "start") + " --refuse-mixed-data")
+        }
         Action::BackUp => with_destination("volume backup", "--to"),
         Action::ListBackups => with_destination("volume backups", "--from"),
     }

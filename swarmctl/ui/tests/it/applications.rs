@@ -94,13 +94,15 @@ async fn a_stack_page_shows_no_secret_value_and_no_revision_of_a_service() {
 
 #[tokio::test]
 async fn a_stack_offers_only_the_actions_that_would_change_it() {
-    for (stopped, health, revisions, expected) in [
-        ("none", "> healthy", 1, &["stop"][..]),
-        ("shop_db", "> partly stopped", 2, &["start", "stop", "rollback?to=1"]),
-        ("shop", "> stopped", 3, &["start"]),
+    for (stopped, health, revisions, is_preview, expected) in [
+        ("none", "> healthy", 1, false, &["stop"][..]),
+        ("none", "> healthy", 2, true, &["stop"]),
+        ("shop_db", "> partly stopped", 2, false, &["start", "stop", "rollback?to=1"]),
+        ("shop", "> stopped", 3, false, &["start"]),
     ] {
         let (mut responses, mut stack) = (objects::responses(""), objects::stack());
         stack.revisions.truncate(revisions);
+        stack.preview = is_preview.then(Default::default);
         responses.insert("Stacks/Get", Ok(vec![stack.encode_to_vec()]));
         let browser = Browser::open_with(responses).await;
         browser.cluster.send_replace(with_lifecycle(sample_cluster::healthy(), stopped, Lifecycle::Stopped));
@@ -111,14 +113,11 @@ async fn a_stack_offers_only_the_actions_that_would_change_it() {
 }
 
 #[tokio::test]
-async fn start_names_the_idle_services_and_is_not_offered_after_an_interrupted_restore() {
+async fn start_names_the_idle_services() {
     let mut overview = sample_cluster::shop();
     overview.services.iter_mut().for_each(|it| it.running = (it.name != "shop_db").into());
     let path = "/find/stack/shop/start";
-    Browser::open(overview.clone()).await.expect(path, &["Run this command?", "now: shop_db."]).await;
-    overview.problems.iter_mut().for_each(|it| it.id = format!("hold {}", it.id));
-    let page = Browser::open(overview).await.expect(path, &["was interrupted"]).await;
-    assert!(!between(&page, "<main", "</main>").contains("<button"), "{page}");
+    Browser::open(overview).await.expect(path, &["Run this command?", "now: shop_db."]).await;
 }
 
 #[tokio::test]

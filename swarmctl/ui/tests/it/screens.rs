@@ -369,7 +369,7 @@ async fn a_form_offers_its_command_only_if_it_is_valid_and_the_operator_may_run_
         ("service/web/rollback?to=2", "service rollback --to 2 web"),
         ("stack/shop/rollback?to=1", "stack rollback --to 1 shop"),
         ("stack/shop/stop", "compose -p shop stop"),
-        ("stack/--help%20x/start", "compose -p='--help x' start"),
+        ("stack/--help%20x/start", "compose -p='--help x' start --refuse-mixed-data"),
         ("volume/db/backup?to=/a+--every+1s&secret=", "volume backup --to '/a --every 1s' db"),
         ("volume/db/backups?to=s3://b&secret=--help", "volume backups --from s3://b --secret=--help db"),
     ] {
