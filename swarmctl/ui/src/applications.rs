@@ -85,7 +85,13 @@ impl<'a> Application<'a> {
     pub fn health(&self, overview: &v1::ClusterOverview) -> Health {
         let problems = overview.problems.iter().filter(|it| self.has_problem(it));
         let has_only_warnings = problems.map(|it| it.is_warning).min();
-        if has_only_warnings == Some(true) {
+        // A problem lists only some of the services that it affects.
+        let is_down = |it: &&v1::ServiceSummary| {
+            it.has_problem
+                && it.running == 0
+                && it.slots.iter().any(|slot| slot.state() == v1::service_summary::State::Bad)
+        };
+        if has_only_warnings == Some(true) && !self.services.iter().any(is_down) {
             return Health::Warning("needs attention");
         }
         if self.services.iter().any(|it| it.has_problem) {

@@ -54,6 +54,16 @@ async fn each_application_has_a_row_with_its_own_facts() {
 }
 
 #[tokio::test]
+async fn a_warning_does_not_hide_an_outage_that_no_problem_lists() {
+    let mut overview = sample_cluster::shop();
+    overview.problems.iter_mut().for_each(|it| it.is_warning = true);
+    overview.services.iter_mut().filter(|it| it.name == "shop_worker").for_each(|it| it.running = 0);
+    let page = Browser::open(overview).await.expect("/", &SHOP_FACTS).await;
+    let row = between(&page, r#"<th scope="row"><a href="/stack/shop">"#, "</tr>");
+    assert!(row.contains("> failing"), "{row}");
+}
+
+#[tokio::test]
 async fn a_long_list_is_cut_but_keeps_the_failing_applications() {
     let mut overview = sample_cluster::large(3, 1_000);
     overview.services.iter_mut().for_each(|it| it.stack.clear());
