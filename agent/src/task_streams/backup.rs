@@ -176,11 +176,15 @@ async fn run_until_disconnect(
     send_result(done, (inbound, outbound.clone())).await
 }
 
-/// Fails if the directory at the host path is not the one that the volume's services were started with.
+/// Fails if the directory at the host path is not the one that the volume's services were started with, unless
+/// they are stopped and the user has put other data there.
 async fn check_attached(node: &StreamContext, volume: String, path: PathBuf) -> io::Result<()> {
     let (tasks, executor) = (node.queries.running_tasks().await, node.executor.clone());
     let find = move || {
         let users = tasks.iter().filter(|it| it.volume_sources.contains_key(&volume));
+        if users.clone().next().is_none() && executor.volumes()?.is_filled_by_user(&volume, &path) {
+            return None;
+        }
         let mut detached =
             users.filter_map(|it| executor.container(it.task)?.detached_mounts().ok()).flatten();
         detached

@@ -2,6 +2,7 @@
 //! new one, and would otherwise look healthy while backups of that directory push out the good ones.
 //!
 //! Users replace directories on purpose too, so every start that is not an automatic restart accepts the present one.
+//! While nothing runs, a backup accepts a replacement that the user has filled.
 //! These calls block on the host path.
 
 use std::fs;
@@ -16,6 +17,10 @@ use super::VolumeStore;
 use super::disk_identity::creation_time;
 
 const MAX_RECORDED_STARTS: usize = 64;
+/// The number of directories in which to search for a file. A larger tree without files counts as empty.
+const MAX_SEARCHED_DIRECTORIES: usize = 1024;
+/// Entries that a new checkout or file system has without holding data.
+const PLACEHOLDERS: [&str; 4] = [".gitkeep", ".keep", ".gitignore", "lost+found"];
 
 /// Identifies this run of the daemon. A slot's first start after a reboot is automatic, although it has a new task.
 static DAEMON: LazyLock<u64> = LazyLock::new(rand::random);
@@ -24,6 +29,9 @@ static DAEMON: LazyLock<u64> = LazyLock::new(rand::random);
 struct HostIdentity {
     path: PathBuf,
     created_nanos: u128,
+    /// The creation time of the directory at the last start. It differs after an automatic restart on a replacement.
+    #[serde(default)]
+    last_used_nanos: Option<u128>,
     /// The last start in each slot, newest first.
     starts: Vec<Start>,
 }
@@ -52,10 +60,11 @@ impl VolumeStore {
                 Some(known) if task.earlier_restarts > 0 || known.starts.iter().any(is_repeated) => known,
                 Some(known) => HostIdentity { created_nanos, ..known },
                 None if task.spec.container.mounts.iter().any(writes) => {
-                    HostIdentity { path, created_nanos, starts: Vec::new() }
+                    HostIdentity { path, created_nanos, last_used_nanos: None, starts: Vec::new() }
                 }
                 None => continue,
             };
+            record.last_used_nanos = Some(created_nanos);
             record.starts.retain(|it| it.slot != start.slot);
             record.starts.insert(0, start);
             record.starts.truncate(MAX_RECORDED_STARTS);
@@ -67,6 +76,13 @@ impl VolumeStore {
         let known = self.host_identity(volume).filter(|it| it.path == path)?;
         (creation_time(path).ok()?? != known.created_nanos)
             .then_some(DetachedMount { source: known.path, is_replaced: true })
+    }
+
+    /// Whether the directory has files although no container has started on it. A service that restarts on an empty
+    /// replacement may fill it with an empty database.
+    pub(crate) fn is_filled_by_user(&self, volume: &str, path: &Path) -> bool {
+        let last_used = self.host_identity(volume).and_then(|it| it.last_used_nanos);
+        creation_time(path).is_ok_and(|created| created != last_used) && has_files(path)
     }
 
     pub(crate) fn accept_host_path(&self, volume: &str) {
@@ -81,4 +97,21 @@ impl VolumeStore {
     fn host_record_path(&self, volume: &str) -> PathBuf {
         self.record_path(&format!("{volume}@host"))
     }
+}
+
+fn has_files(root: &Path) -> bool {
+    let mut pending = vec![root.to_owned()];
+    for _ in 0..MAX_SEARCHED_DIRECTORIES {
+        let Some(directory) = pending.pop() else { break };
+        let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+        for entry in entries.filter(|it| PLACEHOLDERS.iter().all(|name| it.file_name() != *name)) {
+            if entry.file_type().is_ok_and(|it| !it.is_dir()) {
+                return true;
+            }
+            if pending.len() < MAX_SEARCHED_DIRECTORIES {
+                pending.push(entry.path());
+            }
+        }
+    }
+    false
 }

@@ -69,10 +69,12 @@ fields! {
     anonymous_owner, set_anonymous_owner: Option<&String> = "swarm.anonymous";
     /// Whether the Compose file declares the anonymous volume but the image does not, so that the file may drop it.
     is_compose_only, set_compose_only: bool = "swarm.anonymous.in-file";
-    /// The project path that the volume replaces. Like files on a disk, the volume is deleted only by `volume rm`.
+    /// The project path that the volume replaces. Like files on a disk, the volume outlives a plain `down -v`.
     project_path, set_project_path: Option<&String> = "swarm.path";
     /// Marks the volume of a project path that a host path backed at deployment.
     host_path_kind, set_host_path_kind: Option<HostPathKind> = "swarm.path.host";
+    /// Whether the host path is in a CI job's checkout, and was mounted only for containers that end with the job.
+    is_transient, set_transient: bool = "swarm.path.transient";
     /// The mount point of the file system on which the volume's host path was created.
     mount_point, set_mount_point: Option<&String> = "swarm.path.mount-point";
     /// The digest of the local path at the time of the first upload.

@@ -135,7 +135,7 @@ pub struct StackSpecArgs {
     /// Let services stop mounting this volume, although that leaves a path without its data; the volume is kept
     #[arg(long, value_name = "VOLUME")]
     pub unmount_volume: Vec<String>,
-    /// How services get relative bind sources such as ./data; without this flag, a CI job copies writable directories
+    /// How services get relative bind sources such as ./data; without this flag, a CI job copies the writable directories of services that outlive the command
     #[arg(long, value_parser = ModeParser, default_value = "auto", env = ProjectFiles::ENV_VAR, value_name = "MODE")]
     pub project_files: StatedMode,
     /// If an uploaded directory was replaced locally, keep the data in its volume and copy only the edited files

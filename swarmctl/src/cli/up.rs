@@ -109,6 +109,26 @@ impl ForegroundArgs {
     }
 }
 
+/// The services of a deployment whose containers end with the command.
+#[derive(Debug, Default)]
+pub enum TransientServices {
+    #[default]
+    None,
+    /// The service of `compose run`. Its dependencies keep running.
+    One(String),
+    All,
+}
+
+impl TransientServices {
+    pub fn contains(&self, service: &str) -> bool {
+        match self {
+            Self::None => false,
+            Self::One(name) => name == service,
+            Self::All => true,
+        }
+    }
+}
+
 /// The options of `up` that change a deployment. `stack deploy` does not have them.
 #[derive(Debug, Default)]
 pub struct UpOptions {
@@ -118,6 +138,7 @@ pub struct UpOptions {
     pub recreates_dependencies: bool,
     /// Whether the exit of a container ends the command.
     pub expects_exits: bool,
+    pub transient: TransientServices,
     /// The services that `--exit-code-from` and `--attach` name, with the flag.
     pub named_services: Vec<(&'static str, String)>,
     pub stop_timeout: StopTimeout,
@@ -174,6 +195,9 @@ pub struct DownArgs {
     /// Also remove the volumes and move their data to the trash, except volumes created from project directories such as ./data
     #[arg(short = 'v', long, alias = "volume")]
     pub volumes: bool,
+    /// Like --volumes, but also remove the volumes that hold copies of project paths such as ./data; never deletes the paths themselves
+    #[arg(long)]
+    pub project_volumes: bool,
     /// Also remove the services that are not in the files, which is the default except in exact mode or with SERVICES
     #[arg(long)]
     pub remove_orphans: bool,

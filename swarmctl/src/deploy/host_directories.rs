@@ -2,7 +2,9 @@
 //!
 //! The project is translated twice. The first translation uploads everything, and shows which services use each path.
 
+mod checkout;
 mod choice;
+mod conversion;
 pub mod fallback;
 mod lost_data;
 mod placement;
@@ -25,7 +27,9 @@ use crate::cli::{ProjectFiles, StackSpecArgs};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
 use crate::local_node;
-use choice::{CurrentStorage, MountChoice, PathFacts};
+use checkout::Checkout;
+use choice::{CheckoutUse, CurrentStorage, MountChoice, PathFacts};
+use conversion::Conversion;
 use placement::ClusterSnapshot;
 
 #[derive(Debug, Default)]
@@ -35,6 +39,7 @@ pub struct HostPathActions {
     /// The services that mount a volume whose host path changes. Their tasks must be replaced.
     pub remounted_services: Vec<String>,
     pub direct_paths: Vec<fallback::DirectPath>,
+    pub conversion: Conversion,
 }
 
 impl HostPathActions {
@@ -54,7 +59,7 @@ impl HostPathActions {
     }
 }
 
-/// Converts the project to a stack. Drops from `volumes` the host-path volumes that become uploaded files.
+/// Converts the project to a stack. Drops from `volumes` the host-path volumes that get other storage.
 pub async fn translate(
     client: &Client,
     project: &Project,
@@ -66,8 +71,8 @@ pub async fn translate(
     stored.retain(|_, volume| local_files::host_path(volume).is_none());
     let context = LocalContext::new(project, &stored).map_err(project::to_failure)?;
     let mut draft = Stack::new(project, &context).map_err(project::to_failure)?;
-    let is_ci = stack_args.project_files.is_none() && record::is_ci_job();
-    draft.project.is_from_ci = record::is_from_ci(client, name, &draft, volumes).await?.unwrap_or(is_ci);
+    let is_ci = stack_args.project_files.is_none() && checkout::is_ci_job();
+    draft.project.is_from_ci = checkout::is_from_ci(client, name, &draft, volumes).await?.unwrap_or(is_ci);
     // A preview gets copies, because the real paths may hold the data of the original.
     if draft.project_paths.is_empty() || project.preview.is_some() {
         check_readable(&context, |_| true)?;
@@ -77,11 +82,19 @@ pub async fn translate(
     request::scale(&mut draft, &stack_args.scale)?;
     let cluster = ClusterSnapshot::read(client, name, &draft).await?;
     let node = find_node(client, &cluster, &draft, volumes, mode).await?;
-    let mut temporary = record::writable_directories(project, &draft);
+    let mut checkout = Checkout::new(project, &draft, volumes, &stack_args.up.transient);
+    let mut mounts = checkout::transient_mounts(name, volumes);
     let is_temporary = is_ci && draft.project.is_from_ci && node.is_some();
-    temporary.retain(|_| is_temporary);
+    mounts.retain(|volume| checkout.ends(volume, &draft, node));
+    volumes.retain(|name, _| mounts.iter().all(|it| it.name != *name));
+    // Outside CI, the rule covers only the data that a CI job has left in its checkout.
+    checkout.uses.retain(|source, _| {
+        let is_converted =
+            mounts.iter().any(|it| checkout::shares_files(&draft, &draft.project_paths[source], it));
+        is_temporary || is_converted && stack_args.project_files.is_none()
+    });
     let planner =
-        HostPathPlanner { cluster: &cluster, draft: &draft, volumes, node, mode, temporary: &temporary };
+        HostPathPlanner { cluster: &cluster, draft: &draft, volumes, node, mode, checkout: &checkout };
     check_readable(&context, |source| planner.may_prefer_upload(source))?;
     let PathPlan { host_paths, directories, mut actions, notes } = planner.plan(client).await?;
     for name in draft.project_paths.values().map(|path| &path.dedicated_volume) {
@@ -92,13 +105,14 @@ pub async fn translate(
     let mut context = LocalContext::new(project, volumes).map_err(project::to_failure)?;
     context.host_paths = host_paths;
     let mut stack = Stack::new(project, &context).map_err(project::to_failure)?;
-    actions.missing_dirs = assign_host_paths(&mut stack, directories);
+    actions.missing_dirs = assign_host_paths(&mut stack, directories, &checkout);
+    actions.conversion = Conversion { mounts, local_node: node.map(|it| it.id.clone()) };
     stack.notes.extend(notes);
     stack.project = draft.project;
     stack.project.files.extend(node.iter().flat_map(|_| record::compose_files(&project.application)));
     record::record_paths(&mut stack, volumes)?;
     if is_temporary {
-        record::print_ci_notes(&stack, volumes, &temporary);
+        checkout.print_notes(&stack, volumes);
     }
     check_readable(&context, |source| {
         stack.project_paths.get(source).is_some_and(|it| it.volume.as_ref() == Some(&it.dedicated_volume))
@@ -130,7 +144,11 @@ struct PathPlan {
 }
 
 /// Assigns the host paths to their volumes. Returns the mounted directories in these volumes that do not exist.
-fn assign_host_paths(stack: &mut Stack, directories: BTreeMap<String, VolumeHostPath>) -> BTreeSet<String> {
+fn assign_host_paths(
+    stack: &mut Stack,
+    directories: BTreeMap<String, VolumeHostPath>,
+    checkout: &Checkout,
+) -> BTreeSet<String> {
     let mut missing = BTreeSet::new();
     for (name, directory) in directories {
         let inside = stack.project_paths.iter().filter(|(_, path)| path.volume.as_ref() == Some(&name));
@@ -138,6 +156,7 @@ fn assign_host_paths(stack: &mut Stack, directories: BTreeMap<String, VolumeHost
         let Some(volume) = stack.volumes.get_mut(&name) else { continue };
         let kind = if directory.is_file { HostPathKind::File } else { HostPathKind::Directory };
         volume.labels.set_host_path_kind(Some(kind));
+        volume.labels.set_transient(checkout.has(&directory.path, CheckoutUse::Transient));
         let disk = lost_data::mount_point(Path::new(&directory.path));
         volume.labels.set_mount_point(disk.map(|disk| disk.display().to_string()).as_ref());
         (volume.seed_path, volume.host_path) = (None, Some(directory));
@@ -182,8 +201,7 @@ struct HostPathPlanner<'a> {
     volumes: &'a Volumes,
     node: Option<&'a v1::Node>,
     mode: ProjectFiles,
-    /// The writable directories of a CI job's checkout, which are stored as if from a laptop.
-    temporary: &'a [String],
+    checkout: &'a Checkout,
 }
 
 impl HostPathPlanner<'_> {
@@ -240,7 +258,7 @@ impl HostPathPlanner<'_> {
             .project_paths
             .get(source)
             .filter(|it| !self.volumes.contains_key(&it.dedicated_volume));
-        path.filter(|_| self.temporary.is_empty()).is_some_and(|path| {
+        path.filter(|_| !self.checkout.has(source, CheckoutUse::Copy)).is_some_and(|path| {
             let mut services = path.mounts.iter().filter_map(|(service, _)| self.draft.services.get(service));
             services.any(|it| self.cluster.upload_reason(&it.spec, path).is_some())
         })
@@ -248,11 +266,13 @@ impl HostPathPlanner<'_> {
 
     /// Directories that overlap must be stored alike, or their services would not see each other's files.
     fn overlap_blocker(&self, source: &str) -> Option<String> {
+        if self.checkout.has(source, CheckoutUse::Copy) {
+            return Some(
+                if checkout::is_ci_job() { "CI is set" } else { "a CI job mounted it first" }.to_owned(),
+            );
+        }
         let source = Some(Path::new(source))
             .filter(|it| !it.is_file() && !self.draft.stated_storage.contains_key(source))?;
-        if self.temporary.iter().any(|it| source.starts_with(it) || Path::new(it).starts_with(source)) {
-            return Some("CI is set".to_owned());
-        }
         let mut stated = self.draft.stated_storage.iter();
         stated
             .any(|(path, storage)| *storage == PathStorage::Volume && source.starts_with(path))
@@ -355,11 +375,15 @@ impl HostPathPlanner<'_> {
         new: &VolumeHostPath,
     ) -> Result<bool> {
         let Some(old) = &volume.directory else { return Ok(false) };
+        let is_running = volume.services.iter().any(|service| self.cluster.is_started(service));
+        // Each job has its own checkout, so the files of an earlier job are not missed.
+        if volume.labels.is_transient() && !is_running {
+            return Ok(*old != new.into());
+        }
         let since = UNIX_EPOCH
             + Duration::from_micros(volume.directory_since.max(volume.meta.map_or(0, |it| it.created_at)));
         lost_data::check_path_change(&new.path, path, (&old.path, since), self.mode == ProjectFiles::Direct)?;
         if matches!(Path::new(&new.path).try_exists(), Ok(false)) {
-            let is_running = volume.services.iter().any(|service| self.cluster.is_started(service));
             lost_data::check_missing_directory(&new.path, path, volume, is_running)?;
         }
         Ok(*old != new.into())

@@ -45,6 +45,11 @@ pub fn host_path(volume: &swarm_proto::v1::Volume) -> Option<LocalPathKind> {
     is_file.map(|is_file| LocalPathKind::HostBacked { is_file })
 }
 
+/// Returns the directory of a transient mount: a part of a CI job's checkout that no lasting service has mounted.
+pub fn transient_directory(volume: &swarm_proto::v1::Volume) -> Option<&swarm_proto::v1::VolumeDirectory> {
+    volume.directory.as_ref().filter(|_| volume.labels.is_transient())
+}
+
 pub struct LocalContext<'a> {
     volumes: &'a Volumes,
     /// The volumes that use a node's path, and so get no upload.

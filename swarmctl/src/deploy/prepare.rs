@@ -96,7 +96,7 @@ async fn build_and_plan(
     client: &Client,
     stack_args: &StackSpecArgs,
     services: &[String],
-    Translation { project, mut stack, host_paths, volumes }: Translation,
+    Translation { project, mut stack, host_paths, mut volumes }: Translation,
     copy_source: Option<&str>,
     purpose: BuildPurpose<'_>,
     quiet: bool,
@@ -117,6 +117,15 @@ async fn build_and_plan(
     }
     force_recreate(client, &mut stack, stack_args, services, &host_paths.remounted_services).await?;
     let mut request = dry_run_request(stack_args, services, &project, &mut stack);
+    let (workspace, conversion) =
+        (Workspace::new(&project, stack_args.merge_local_files), &host_paths.conversion);
+    // A transient mount may become an upload, which leaves the data in its directory.
+    request.unmount_volumes.extend(conversion.mounts.iter().map(|it| it.name.clone()));
+    if is_deployment && !conversion.mounts.is_empty() {
+        let (mut stack, mut request) = (stack.clone(), request.clone());
+        request::dry_run(client, &mut stack, &mut request, stack_args.images.pull, &volumes).await?;
+        conversion.run(client, &workspace, &stack, &request.spec.unwrap_or_default(), &mut volumes).await?;
+    }
     let response = plan(client, stack_args, &mut stack, &mut request, &volumes).await?;
     if is_deployment && project.preview.is_some() {
         preview::check_not_removed(&project.project_name, response.stack.as_ref())?;
@@ -124,7 +133,6 @@ async fn build_and_plan(
     // The version makes the deployment fail if the stack has changed since the dry run.
     request.version = response.stack.as_ref().and_then(|stack| stack.meta).map_or(0, |meta| meta.version);
     let spec = request.spec.as_ref().expect("it was just put there");
-    let workspace = Workspace::new(&project, stack_args.merge_local_files);
     let mut volume_seeds =
         seed_volumes::find_volume_seeds(client, &workspace, &stack, spec, &volumes).await?;
     let edits = seed_volumes::find_local_changes(client, &workspace, &stack, &volumes, &volume_seeds).await?;

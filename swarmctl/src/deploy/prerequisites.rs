@@ -61,6 +61,9 @@ pub async fn deploy_prerequisites(
         return Err(Failure::failed(what).hint("swarmctl up"));
     }
     seed_volumes::fill_volumes(client, &full_spec, volume_seeds, wait.quiet).await?;
+    if with_dependencies {
+        seed_volumes::place_shared_volumes(client, &full_spec).await?;
+    }
     copy_edits(client, edits, true).await?;
     request.dry_run = false;
     if stack_args.project.mode.is_exact() {

@@ -5,6 +5,7 @@ mod archive;
 mod checks;
 mod detect;
 pub mod edits;
+pub mod inherit;
 mod mirror;
 mod record;
 mod snapshot;
@@ -34,7 +35,7 @@ pub use detect::find_local_changes;
 pub use snapshot::is_placeholder;
 use snapshot::{Snapshot, UploadedHashes};
 use stamp::{PathScan, UploadStamp};
-pub use upload::{fill_volumes, import_request};
+pub use upload::{fill_volumes, import_request, place_shared_volumes};
 
 /// How long to wait for the nodes to delete a removed volume.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(10);

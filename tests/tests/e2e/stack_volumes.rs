@@ -1,5 +1,6 @@
 //! Data of Compose services: anonymous volumes, `volumes_from`, nested project directories and their edits.
 
+mod ci_jobs;
 mod host_paths;
 mod storage;
 mod uploads;

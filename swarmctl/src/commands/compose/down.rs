@@ -18,7 +18,7 @@ use crate::failure::{Failure, Result};
 use crate::services::stop_timeout;
 
 pub async fn run(client: &Client, mut args: DownArgs) -> Result<()> {
-    args.volumes |= args.project.preview.is_some() && args.services.is_empty();
+    args.volumes |= args.project_volumes || args.project.preview.is_some() && args.services.is_empty();
     // With a project name, the Compose files are not read: they may be on another machine, or deleted.
     let deployed = lifecycle::select(client, &args.project, &args.services).await?;
     let images = args.rmi.map(|kind| images_to_remove(&args, kind)).transpose()?.unwrap_or_default();
@@ -45,11 +45,20 @@ pub async fn run(client: &Client, mut args: DownArgs) -> Result<()> {
         removal::down(client, stack, &args).await?;
         remove_volumes(client, volumes, args.purge).await?;
     } else {
-        let volumes = if args.volumes {
+        let mut copies = removal::project_volumes(client, stack).await?;
+        copies.retain(|it| args.services.is_empty() || it.services.iter().any(|name| removed.contains(name)));
+        let mut volumes = if args.volumes {
             deletable_volumes(client, &deployed, &removed, &args).await?
         } else {
             Vec::new()
         };
+        if args.project_volumes {
+            volumes.extend(
+                copies.into_iter().filter(|it| removal::check_unused(it, &removed)).map(|it| it.name),
+            );
+        } else if args.volumes && !args.wait.quiet {
+            removal::print_project_volumes_hint(&copies);
+        }
         remove_services(client, &removed, &args.wait).await?;
         remove_volumes(client, volumes, args.purge).await?;
     }
@@ -120,9 +129,8 @@ async fn deletable_volumes(
         if !is_declared || !is_named || volume.removed {
             continue;
         }
-        match volume.services.iter().find(|name| !removed.contains(name)) {
-            Some(user) => eprintln!("volume {} is kept, because {user} still uses it", volume.name),
-            None => names.push(volume.name),
+        if removal::check_unused(&volume, removed) {
+            names.push(volume.name);
         }
     }
     Ok(names)

@@ -7,7 +7,10 @@ use swarm_compose::{MAX_FILE_BYTES, text_file};
 use swarm_model::{DockerContainer, Stack, SystemFields, empty_values};
 use swarm_proto::v1;
 
-use crate::cli::{ComposeRunArgs, ImageArgs, ProjectArgs, ProjectFiles, StackSpecArgs, UpOptions, WaitArgs};
+use crate::cli::{
+    ComposeRunArgs, ImageArgs, ProjectArgs, ProjectFiles, StackSpecArgs, TransientServices, UpOptions,
+    WaitArgs,
+};
 use crate::client::Client;
 use crate::commands::run::{RunOptions, run_once};
 use crate::commands::{exec, service};
@@ -30,9 +33,14 @@ pub async fn run(client: &Client, project: ProjectArgs, args: &ComposeRunArgs) -
     let run_mounts =
         run_mounts::resolve_mounts(client, name, &args.volume, project_files.unwrap_or_default()).await?;
     let volumes_before = seed_volumes::list_volumes(client).await?;
+    let transient = match (args.detach, args.no_deps) {
+        (true, _) => TransientServices::None,
+        (false, true) => TransientServices::All,
+        (false, false) => TransientServices::One(name.clone()),
+    };
     let stack_args = StackSpecArgs {
         project: ProjectArgs { run_mounts, ..project },
-        up: UpOptions { no_deps: args.no_deps && mode.is_exact(), ..UpOptions::default() },
+        up: UpOptions { no_deps: args.no_deps && mode.is_exact(), transient, ..UpOptions::default() },
         images: ImageArgs { build: args.build, pull: args.pull, ..ImageArgs::default() },
         secrets: args.secrets.clone(),
         project_files,

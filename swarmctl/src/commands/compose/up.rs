@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use super::deployed::DeployedServices;
 use super::remove::{anonymous_volumes, remove_services};
 use super::{down, foreground};
-use crate::cli::{DeployArgs, ProjectArgs, ProjectFiles, UpArgs, UpOptions, WaitArgs};
+use crate::cli::{DeployArgs, ProjectArgs, ProjectFiles, TransientServices, UpArgs, UpOptions, WaitArgs};
 use crate::client::Client;
 use crate::commands::stack::plan;
 use crate::containers::is_one_off;
@@ -28,6 +28,11 @@ pub async fn run(client: &Client, args: UpArgs) -> Result<ExitCode> {
         no_recreate: args.no_recreate,
         recreates_dependencies: args.always_recreate_deps,
         expects_exits: foreground.aborts() && !is_exact,
+        transient: if foreground.aborts() && !args.no_start {
+            TransientServices::All
+        } else {
+            TransientServices::None
+        },
         named_services: awaited
             .chain(foreground.attach.iter().map(|name| ("--attach", name.clone())))
             .collect(),

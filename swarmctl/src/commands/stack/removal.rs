@@ -7,7 +7,7 @@ use swarm_proto::{SCOPED_TRAILER, v1};
 use crate::cli::{DownArgs, ProjectArgs, WaitArgs};
 use crate::client::Client;
 use crate::commands::volume::trash::Removal;
-use crate::deploy::{progress, project, seed_volumes};
+use crate::deploy::{local_files, progress, project, seed_volumes};
 use crate::failure::{Failure, Result};
 use crate::task_stream::undo::undo_options;
 
@@ -29,7 +29,7 @@ pub async fn down(client: &Client, name: &str, args: &DownArgs) -> Result<()> {
     let was_removed = stack.as_ref().is_none_or(|stack| stack.state() == v1::stack::State::Removing);
     // The managers delete a preview's volumes. Any that outlive the stack belong to an ordinary stack of that name.
     let by_label = args.volumes && was_removed && args.project.preview.is_none();
-    let volumes = if by_label { delete_volumes(client, name, args).await? } else { Vec::new() };
+    let mut volumes = if by_label { delete_volumes(client, name, args).await? } else { Vec::new() };
     match stack {
         Some(stack) => match remove_stack(client, stack, args.volumes, args.purge, &args.wait).await {
             // Ignore the error if a removal that was already in progress has finished meanwhile.
@@ -39,10 +39,47 @@ pub async fn down(client: &Client, name: &str, args: &DownArgs) -> Result<()> {
         None if args.wait.quiet => {}
         None => eprintln!("stack {name} is not deployed"),
     }
+    let mut copies =
+        if args.project.preview.is_none() { project_volumes(client, name).await? } else { Vec::new() };
+    for volume in copies.extract_if(.., |it| args.project_volumes && check_unused(it, &[])) {
+        delete_volume(client, &volume, args).await?;
+        volumes.push(volume);
+    }
     Removal { volumes, purge: args.purge, quiet: args.wait.quiet, detach: args.wait.detach }
         .report(client)
         .await?;
-    print_kept_volumes(client, name, &args.wait).await
+    print_kept_volumes(client, name, &args.wait).await?;
+    if args.volumes && !args.project_volumes && !args.wait.quiet {
+        print_project_volumes_hint(&copies);
+    }
+    Ok(())
+}
+
+/// Returns the volumes that `--project-volumes` removes. Removing a transient mount leaves its directory in place, and
+/// keeps a later deployment from copying the data there.
+pub async fn project_volumes(client: &Client, stack: &str) -> Result<Vec<v1::Volume>> {
+    let mut volumes = volumes_of(client, stack).await?;
+    volumes.retain(|it| !it.removed && it.labels.project_path().is_some());
+    volumes.retain(|it| it.directory.is_none() || local_files::transient_directory(it).is_some());
+    Ok(volumes)
+}
+
+pub fn print_project_volumes_hint(kept: &[v1::Volume]) {
+    let copies = kept.iter().filter(|it| it.directory.is_none());
+    let paths: Vec<&str> = copies.filter_map(|it| Some(it.labels.project_path()?.as_str())).collect();
+    if !paths.is_empty() {
+        eprintln!(
+            "note: the next up reuses the data of {}; to remove it too, add --project-volumes",
+            paths.join(", ")
+        );
+    }
+}
+
+/// Returns whether only the `removed` services use the volume. Otherwise reports that the volume is kept.
+pub fn check_unused(volume: &v1::Volume, removed: &[String]) -> bool {
+    let Some(user) = volume.services.iter().find(|name| !removed.contains(name)) else { return true };
+    eprintln!("volume {} is kept, because {user} still uses it", volume.name);
+    false
 }
 
 async fn exists(client: &Client, name: &str) -> Result<bool> {
@@ -65,15 +102,18 @@ async fn delete_volumes(client: &Client, stack: &str, args: &DownArgs) -> Result
         volumes.retain(|it| it.labels.anonymous_owner().is_some() || declares_volume(&project, &it.name));
     }
     for volume in volumes.iter().filter(|it| !it.removed) {
-        client
-            .volumes()
-            .remove(v1::RemoveVolumeRequest { name: volume.name.clone(), undo: undo_options(args.purge) })
-            .await?;
-        if !args.wait.quiet {
-            eprintln!("deleted volume {}", volume.name);
-        }
+        delete_volume(client, volume, args).await?;
     }
     Ok(volumes)
+}
+
+async fn delete_volume(client: &Client, volume: &v1::Volume, args: &DownArgs) -> Result<()> {
+    let request = v1::RemoveVolumeRequest { name: volume.name.clone(), undo: undo_options(args.purge) };
+    client.volumes().remove(request).await?;
+    if !args.wait.quiet {
+        eprintln!("deleted volume {}", volume.name);
+    }
+    Ok(())
 }
 
 pub fn declares_volume(project: &Project, volume: &str) -> bool {

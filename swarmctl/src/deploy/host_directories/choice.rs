@@ -1,4 +1,6 @@
-//! Decides for one project path whether the real path is mounted. It does no I/O.
+//! Decides for each project path whether the real path is mounted. It does no I/O.
+
+use std::path::Path;
 
 use swarm_model::PathStorage;
 
@@ -83,9 +85,72 @@ pub fn choose(facts: &PathFacts) -> MountChoice {
     }
 }
 
+/// A mounted directory of a checkout that may be deleted after the command.
+#[derive(Debug, Clone, Copy)]
+pub struct CheckoutDirectory<'a> {
+    pub path: &'a str,
+    pub is_written: bool,
+    /// Whether a service that outlives the command mounts the directory, or a volume already stores it.
+    pub is_lasting: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CheckoutUse {
+    /// The data must outlive the checkout, so the directory is stored as if from a laptop.
+    Copy,
+    /// The real directory is mounted until a lasting service needs it.
+    Transient,
+    /// The directory holds no data, and is treated as outside CI.
+    Ordinary,
+}
+
+/// The rule for CI jobs. Directories that overlap are stored alike, or their services would not see each other's files.
+pub fn checkout_use(directory: &CheckoutDirectory<'_>, all: &[CheckoutDirectory<'_>]) -> CheckoutUse {
+    let written_around = |path| all.iter().filter(move |it| it.is_written && overlaps(it.path, path));
+    // Two steps reach every connected directory, because the outermost one contains all the others.
+    let mut connected = written_around(directory.path).flat_map(|it| written_around(it.path));
+    if connected.any(|it| it.is_lasting) {
+        CheckoutUse::Copy
+    } else if !directory.is_lasting && written_around(directory.path).next().is_some() {
+        CheckoutUse::Transient
+    } else {
+        CheckoutUse::Ordinary
+    }
+}
+
+pub fn overlaps(one: &str, other: &str) -> bool {
+    Path::new(one).starts_with(other) || Path::new(other).starts_with(one)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_checkout_is_copied_only_where_written_data_outlives_the_command() {
+        use CheckoutUse::{Copy, Ordinary, Transient};
+        // The flags are `w` for written and `l` for lasting.
+        let cases: [&[(&str, &str, CheckoutUse)]; 8] = [
+            &[("./out", "w", Transient), ("./conf", "", Ordinary)],
+            &[("./data", "wl", Copy), ("./conf", "l", Ordinary)],
+            &[("./data", "wl", Copy), ("./data-out", "w", Transient)],
+            &[("./data", "wl", Copy), ("./data/out", "w", Copy), ("./data/conf", "", Copy)],
+            &[(".", "w", Copy), ("./data", "wl", Copy), ("./out", "w", Copy)],
+            &[(".", "", Copy), ("./data", "wl", Copy), ("./out", "w", Transient)],
+            &[(".", "", Transient), ("./out", "w", Transient)],
+            &[(".", "w", Transient), ("./conf", "l", Ordinary)],
+        ];
+        for case in cases {
+            let all = Vec::from_iter(case.iter().map(|(path, flags, _)| CheckoutDirectory {
+                path,
+                is_written: flags.contains('w'),
+                is_lasting: flags.contains('l'),
+            }));
+            for (directory, (path, _, expected)) in all.iter().zip(case) {
+                assert_eq!(checkout_use(directory, &all), *expected, "{path} in {case:?}");
+            }
+        }
+    }
 
     fn all_facts() -> impl Iterator<Item = PathFacts> {
         let places = [

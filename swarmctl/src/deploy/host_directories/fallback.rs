@@ -10,6 +10,7 @@ use swarm_compose::text_file;
 use swarm_model::FallbackFiles;
 use swarm_proto::v1;
 
+use super::choice::overlaps;
 use crate::client::Client;
 use crate::deploy::local_files;
 use crate::failure::Failure;
@@ -29,9 +30,7 @@ pub struct DirectPath {
 impl DirectPath {
     pub fn new(stack: &Stack, source: &str, volume: &str, is_deployed: bool) -> Self {
         let mut written = stack.project_paths.iter().filter(|(_, path)| path.is_written);
-        let overlaps =
-            |other: &str| Path::new(source).starts_with(other) || Path::new(other).starts_with(source);
-        let may_change = written.any(|(other, _)| overlaps(other));
+        let may_change = written.any(|(other, _)| overlaps(source, other));
         Self { volume: volume.to_owned(), source: source.to_owned(), may_change, is_deployed }
     }
 

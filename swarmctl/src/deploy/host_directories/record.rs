@@ -1,68 +1,15 @@
-//! The stack's record of where each project path is stored, and the rule for CI jobs, which depends on it.
+//! The stack's record of where each project path is stored.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use swarm_compose::Node;
 use swarm_compose::cluster::{Note, NoteSubject, ProjectPath, Stack};
-use swarm_compose::{Node, Project, RunSource};
 use swarm_model::{PathRecord, PathStorage};
 use swarm_proto::v1;
 
-use crate::client::Client;
 use crate::deploy::seed_volumes::Volumes;
 use crate::failure::{Failure, Result};
-
-pub fn is_ci_job() -> bool {
-    std::env::var("CI").is_ok_and(|value| !["", "0", "false"].contains(&value.to_lowercase().as_str()))
-}
-
-/// Returns whether a CI job created the stack, or `None` for a new stack.
-pub async fn is_from_ci(
-    client: &Client,
-    name: &str,
-    draft: &Stack,
-    volumes: &Volumes,
-) -> Result<Option<bool>> {
-    let stacks = client.stacks().list(v1::ListStacksRequest {}).await?.into_inner().stacks;
-    let stack = stacks.into_iter().find(|it| it.name == name && it.state() != v1::stack::State::Removing);
-    let mut written = draft
-        .project_paths
-        .values()
-        .filter(|it| it.is_written)
-        .filter_map(|it| volumes.get(&it.dedicated_volume));
-    let has_direct_data = written.any(|it| it.directory.as_ref().is_some_and(|it| !it.is_file));
-    Ok(stack.map(|it| it.project.is_some_and(|it| it.is_from_ci)).or(has_direct_data.then_some(false)))
-}
-
-/// Returns the writable directories of the Compose files whose storage is not stated.
-pub fn writable_directories(project: &Project, draft: &Stack) -> Vec<String> {
-    let is_of_run = |path: &String| {
-        project.run_mounts.iter().any(|it| matches!(&it.source, RunSource::ClientPath(own) if own == path))
-    };
-    let written = draft.project_paths.iter().filter(|(_, path)| path.is_written).map(|(source, _)| source);
-    let directories = written.filter(|it| Path::new(it).metadata().map_or(true, |it| it.is_dir()));
-    directories.filter(|it| !is_of_run(it) && !draft.stated_storage.contains_key(*it)).cloned().collect()
-}
-
-/// Explains the storage of a CI job's new paths. `--quiet` does not hide this.
-pub fn print_ci_notes(stack: &Stack, volumes: &Volumes, temporary: &[String]) {
-    let is_new = |it: &ProjectPath| it.volume.as_ref().is_some_and(|it| !volumes.contains_key(it));
-    for (source, ProjectPath { display_path: path, .. }) in
-        stack.project_paths.iter().filter(|it| is_new(it.1))
-    {
-        if temporary.contains(source) {
-            eprintln!(
-                "note: CI is set, so {path} is stored in a volume and not in this checkout; for a permanent \
-                 checkout, set SWARMCTL_PROJECT_FILES=auto before the first deployment"
-            );
-        } else if stack.project.paths[path].storage == PathStorage::Direct {
-            eprintln!(
-                "warning: {path} is lost with this checkout; if the checkout is temporary, deploy with \
-                 --project-files upload, and list written files in x-swarm.storage as volume"
-            );
-        }
-    }
-}
 
 pub fn compose_files(node: &Node) -> BTreeSet<String> {
     let children = node.list().iter().chain(node.map().into_iter().flat_map(|it| it.values()));

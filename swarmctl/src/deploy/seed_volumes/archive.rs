@@ -25,6 +25,14 @@ pub(super) fn directory_header() -> tar::Header {
     header
 }
 
+pub(super) fn directory_entries(paths: &BTreeSet<String>) -> io::Result<tar::Builder<Vec<u8>>> {
+    let mut entries = tar::Builder::new(Vec::new());
+    for path in paths {
+        entries.append_data(&mut directory_header(), path, io::empty())?;
+    }
+    Ok(entries)
+}
+
 /// Packs a directory or a single file. Fails if it changes meanwhile, because a database copy would be inconsistent.
 pub(super) fn pack(
     path: &Path,
@@ -32,10 +40,7 @@ pub(super) fn pack(
     mut inner: ChunkWriter,
     progress: UploadProgress,
 ) -> io::Result<()> {
-    let mut directories = tar::Builder::new(Vec::new());
-    for directory in missing_directories {
-        directories.append_data(&mut directory_header(), directory, io::empty())?;
-    }
+    let directories = directory_entries(missing_directories)?;
     if is_missing(path) {
         return inner.write_all(&directories.into_inner()?);
     }

@@ -261,7 +261,7 @@ impl SyncedPath<'_> {
         }
         let method = self.choose_copy_method(&diff.edited_paths, &mounts, archive)?;
         self.warn_ignored_changes(&diff, is_replaced);
-        record.uploaded_hashes = Some(local.hashes());
+        record.uploaded_hashes = Some(local.hashes_after(uploaded));
         let (volume, directory) = (self.volume.clone(), self.path().display().to_string());
         Ok(Some(PendingEdits { volume, directory, files: diff.edited_paths, method, record }))
     }

@@ -19,6 +19,9 @@ const PERMISSION_BITS: u32 = 0o777;
 const BUFFER_BYTES: usize = 64 << 10;
 
 /// The hashes of the entries that were last uploaded to a volume.
+///
+/// A file that a container wrote to the project directory has its hash inverted. Such an output belongs to the services,
+/// so neither its local copy nor its absence from the next checkout is an edit.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UploadedHashes(BTreeSet<u64>);
 
@@ -26,6 +29,10 @@ impl UploadedHashes {
     pub fn decode(text: &[u8]) -> Self {
         let hash = |digits| u64::from_str_radix(str::from_utf8(digits).ok()?, 16).ok();
         Self(text.chunks(HASH_DIGITS).filter_map(hash).collect())
+    }
+
+    fn has_output(&self, entry: &SnapshotEntry) -> bool {
+        self.0.contains(&!entry.hash)
     }
 
     pub fn is_subset(&self, other: &Self) -> bool {
@@ -183,6 +190,18 @@ impl Snapshot {
         UploadedHashes(self.0.values().map(|entry| entry.hash).collect())
     }
 
+    pub fn hashes_with_outputs(&self, is_output: impl Fn(&Path) -> bool) -> UploadedHashes {
+        let hash = |(path, entry): (&PathBuf, &SnapshotEntry)| {
+            if entry.kind != EntryKind::Directory && is_output(path) { !entry.hash } else { entry.hash }
+        };
+        UploadedHashes(self.0.iter().map(hash).collect())
+    }
+
+    /// Returns the hashes to record after an upload. The outputs in `earlier` remain outputs.
+    pub fn hashes_after(&self, earlier: &UploadedHashes) -> UploadedHashes {
+        self.hashes_with_outputs(|path| earlier.has_output(&self.0[path]))
+    }
+
     /// Whether this project directory has changed since the upload.
     pub fn is_edited(&self, uploaded: &UploadedHashes) -> bool {
         if self.is_empty() {
@@ -190,7 +209,7 @@ impl Snapshot {
                 .values()
                 .any(|entry| entry.kind == EntryKind::Directory && !uploaded.0.contains(&entry.hash))
         } else {
-            self.hashes() != *uploaded
+            self.hashes_after(uploaded) != *uploaded
         }
     }
 
@@ -203,7 +222,9 @@ impl Snapshot {
     pub fn compare(&self, uploaded: &UploadedHashes, volume: &Self) -> Comparison {
         let is_uploaded = |entry: &SnapshotEntry| uploaded.0.contains(&entry.hash);
         let mut comparison = Comparison::default();
-        for (path, entry) in self.0.iter().filter(|(_, entry)| !is_uploaded(entry)) {
+        for (path, entry) in
+            self.0.iter().filter(|(_, entry)| !is_uploaded(entry) && !uploaded.has_output(entry))
+        {
             match volume.0.get(path) {
                 Some(stored) if stored.hash == entry.hash => {}
                 Some(stored) if !is_uploaded(stored) || stored.kind != entry.kind => {
@@ -267,6 +288,20 @@ mod tests {
             snapshot.add(path.into(), EntryKind::File, content.as_bytes()).expect("memory is readable");
         }
         snapshot
+    }
+
+    #[test]
+    fn an_output_is_neither_an_edit_nor_a_deletion() {
+        let checkout = snapshot(&[("seed", "1"), ("rows", "1")]);
+        let uploaded = checkout.hashes_with_outputs(|path| path.ends_with("rows"));
+        assert!(!checkout.is_edited(&uploaded));
+        for local in [snapshot(&[("seed", "2")]), snapshot(&[("seed", "2"), ("rows", "1")])] {
+            for rows in ["1", "2"] {
+                let diff = local.compare(&uploaded, &snapshot(&[("seed", "1"), ("rows", rows)]));
+                assert_eq!(diff.edited_paths, [PathBuf::from("seed")]);
+                assert!(diff.conflicts.is_empty() && diff.deleted_paths.is_empty(), "{diff:?}");
+            }
+        }
     }
 
     #[test]

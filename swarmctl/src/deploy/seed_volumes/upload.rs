@@ -76,11 +76,36 @@ pub async fn fill_volumes(
     Ok(())
 }
 
+/// Puts the new volumes that a one-off container shares with its dependencies on the node of its transient mounts. The
+/// dependencies start first, and could otherwise take the volumes to a node where the container cannot run.
+pub async fn place_shared_volumes(client: &Client, spec: &v1::StackSpec) -> Result<()> {
+    let transient = spec.volumes.iter().filter(|it| it.labels.is_transient());
+    let tied: BTreeSet<&str> = transient.flat_map(|it| co_mounted_volumes(spec, &it.name).0).collect();
+    for volume in spec.volumes.iter().filter(|it| it.directory.is_none() && tied.contains(it.name.as_str())) {
+        let users = spec.services.iter().filter(|it| it.volume_mounts().any(|(_, name)| name == volume.name));
+        let existing = list_volumes(client).await?;
+        if users.count() < 2 || existing.get(&volume.name).is_some_and(|it| !it.owner_id.is_empty()) {
+            continue;
+        }
+        if !existing.contains_key(&volume.name) {
+            let mut request = volume.clone();
+            request.labels.insert(Stack::LABEL.to_owned(), spec.name.clone());
+            client.volumes().create(request).await?;
+        }
+        let import =
+            v1::ImportVolume { only_if_empty: true, ..import_request(spec, &volume.name, &existing) };
+        copy::import(client, import, |writer| tar::Builder::new(writer).finish()).await?;
+    }
+    Ok(())
+}
+
 /// Returns an import that keeps the volumes of one task on one node, where that task may run.
 pub fn import_request(spec: &v1::StackSpec, volume: &str, existing: &Volumes) -> v1::ImportVolume {
     let (together, constraints) = co_mounted_volumes(spec, volume);
     let owners = together.iter().filter_map(|name| existing.get(*name)).map(|volume| &volume.owner_id);
-    let node = owners.filter(|node| !node.is_empty()).min().cloned().unwrap_or_default();
+    let mut planned = spec.volumes.iter().filter(|it| together.contains(it.name.as_str()));
+    let of_host_path = planned.find_map(|it| Some(&it.directory.as_ref()?.node_id));
+    let node = owners.filter(|node| !node.is_empty()).min().or(of_host_path).cloned().unwrap_or_default();
     v1::ImportVolume { name: volume.to_owned(), node, constraints, ..Default::default() }
 }
 

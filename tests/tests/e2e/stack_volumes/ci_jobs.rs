@@ -1,0 +1,129 @@
+//! Scripts on a node whose project directories come and go: CI jobs, and resets of a data directory.
+
+use std::fs;
+use std::path::PathBuf;
+
+use swarm_tests::e2e::{Cluster, Options, Output};
+
+use super::FAST_DEPLOY_KEYS;
+
+struct Checkout<'a> {
+    cluster: &'a Cluster,
+    root: PathBuf,
+    ci: &'static str,
+}
+
+impl<'a> Checkout<'a> {
+    /// Creates a fresh checkout in `STACK/JOB`, with the services `db` and `test`, which is behind a profile.
+    fn new(cluster: &'a Cluster, directory: &str, db: &str, test: &str) -> Self {
+        let checkout = Self { cluster, root: cluster.directory().join(directory), ci: "true" };
+        let _ = fs::remove_dir_all(&checkout.root);
+        let (stack, _) = directory.split_once('/').unwrap();
+        let keys = format!("image: 'busybox:1', {FAST_DEPLOY_KEYS}");
+        let services = format!("db: {{{keys}, {db}}}, test: {{{keys}, profiles: [test], {test}}}");
+        checkout.write("compose.yaml", &format!("name: {stack}\nservices: {{{services}}}\n"));
+        checkout
+    }
+
+    fn write(&self, name: &str, text: &str) {
+        let path = self.root.join(name);
+        fs::create_dir_all(path.parent().unwrap()).and_then(|()| fs::write(path, text)).unwrap();
+    }
+
+    fn has(&self, name: &str) -> bool {
+        self.root.join(name).exists()
+    }
+
+    #[track_caller]
+    fn run(&self, code: i32, line: &str) -> Output {
+        let mut command = self.cluster.ctl_command(1, line);
+        let output = Output::of(
+            command.env_remove("SWARMCTL_PROJECT_FILES").env("CI", self.ci).current_dir(&self.root),
+        );
+        assert_eq!(output.code, code, "{line}: {output:?}");
+        output
+    }
+
+    #[track_caller]
+    fn data(&self) -> String {
+        self.run(0, "compose exec -T db ls /data").stdout
+    }
+}
+
+const DATA: &str = "volumes: ['./data:/data']";
+
+#[test]
+fn only_data_that_outlives_a_job_leaves_its_checkout() {
+    let cluster = Cluster::with(Options { nodes: 1, ..Options::default() }).with_busybox();
+    check_outputs(&cluster);
+    check_conversion(&cluster);
+    check_down(&cluster);
+    check_reset(&cluster);
+    cluster.finish();
+}
+
+fn check_outputs(cluster: &Cluster) {
+    for directory in ["report/1", "report/2"] {
+        let test = "command: touch /out/from-up, volumes: ['./out:/out'], depends_on: [db]";
+        let job = Checkout::new(cluster, directory, DATA, test);
+        job.run(0, "compose run --rm test touch /out/from-run");
+        job.run(0, "compose up --exit-code-from test test");
+        assert!(job.has("out/from-run") && job.has("out/from-up") && !job.has("data"));
+    }
+    let job = Checkout::new(cluster, "build/1", DATA, "volumes: ['.:/src']");
+    job.run(0, "compose run --rm test touch /src/program");
+    job.run(0, "up");
+    job.run(0, "compose exec -T db touch /data/rows");
+    assert!(job.has("program") && !job.has("data/rows"));
+}
+
+fn check_conversion(cluster: &Cluster) {
+    let test = format!("command: touch /data/rows, {DATA}");
+    let checkout = |directory| Checkout::new(cluster, directory, DATA, &test);
+    for (first, second, flags) in [("fresh/1", "fresh/2", ""), ("far/1", "far/2", "--project-files upload")] {
+        checkout(first).run(0, "compose up --exit-code-from test test");
+        let job = checkout(second);
+        job.run(0, &format!("up {flags}"));
+        checkout(first).run(0, "compose run --rm test touch /data/more");
+        assert_eq!(job.data(), "more\nrows\n");
+    }
+    for is_first in [true, false] {
+        let job = checkout("same/1");
+        job.write("data/seed", "1");
+        if is_first {
+            job.run(0, "compose run --rm test");
+            job.run(2, "stack plan").assert_exit(2, "CI is set");
+        }
+        job.run(0, "up");
+        assert_eq!((job.data().as_str(), job.has("data/rows")), ("rows\nseed\n", is_first));
+    }
+}
+
+fn check_down(cluster: &Cluster) {
+    let job = Checkout::new(cluster, "down/1", DATA, DATA);
+    job.write("data/seed", "1");
+    job.run(0, "up");
+    job.run(0, "compose exec -T db touch /data/rows");
+    job.run(0, "down -v").assert_stderr("--project-volumes");
+    cluster.ctl_ok("down -p down --project-volumes");
+    job.run(0, "volume undo down.data");
+    job.run(0, "up");
+    assert_eq!(job.data(), "rows\nseed\n");
+    job.run(0, "down -v --project-volumes db");
+    job.run(0, "up");
+    assert_eq!(job.data(), "seed\n");
+}
+
+fn check_reset(cluster: &Cluster) {
+    let project = Checkout { ci: "", ..Checkout::new(cluster, "reset/1", DATA, DATA) };
+    project.run(0, "up");
+    project.run(0, "compose stop");
+    fs::rename(project.root.join("data"), project.root.join("data.old")).unwrap();
+    let backup = format!("volume backup reset.data --to {}", cluster.path(""));
+    project.write("data/base/.gitkeep", "");
+    project.run(1, &backup).assert_error("was replaced");
+    project.write("data/base/rows", "1");
+    project.run(0, &backup);
+    project.run(0, "down -v --project-volumes");
+    assert!(project.has("data/base/rows"));
+}
