@@ -245,7 +245,7 @@ impl World {
         }
     }
 
-    fn compare_all_stores(&mut self) {
+    pub fn compare_all_stores(&mut self) {
         for manager in 0..self.managers.len() {
             let Some(process) = &self.managers[manager].process else { continue };
             let applied = process.core.applied_state().applied_index();

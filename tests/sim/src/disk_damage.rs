@@ -8,17 +8,18 @@ use swarm_manager_core::api::RemoveNode;
 use swarm_model::NodeRole;
 
 use super::disk::DiskDamage;
+use super::rng::SimRng;
 use super::world::World;
 
 /// After this time, a role change that the operator requested has either been applied or never will be.
 const ROLE_CHANGE_WINDOW: Duration = Duration::from_secs(2);
 
 impl World {
-    pub fn damage_random_disk(&mut self) {
+    pub fn damage_random_disk(&mut self, rng: &mut SimRng) {
         let members: Vec<usize> =
             (0..self.managers.len()).filter(|manager| self.managers[*manager].is_member).collect();
-        let (kind, number) = (self.damage_rng.below(6), self.damage_rng.below(1 << 20));
-        let Some(manager) = self.damage_rng.pick(&members).copied() else { return };
+        let (kind, number) = (rng.below(6), rng.below(1 << 20));
+        let Some(manager) = rng.pick(&members).copied() else { return };
         match kind {
             0 | 1 => self.corrupt_one_copy(manager, kind, number),
             _ if !self.can_lose_manager(manager) => {}
@@ -43,7 +44,7 @@ impl World {
         }
     }
 
-    fn lose_disk(&mut self, manager: usize) {
+    pub fn lose_disk(&mut self, manager: usize) {
         self.log(&format!("the disk of host {manager} is lost"));
         if self.tamper_disk_loss(manager) {
             return;

@@ -18,15 +18,21 @@ const NO_QUORUM_DURATION: Duration = Duration::from_secs(60 * 60);
 
 impl World {
     pub fn run_drill(&mut self) {
-        let before = self.active_tasks();
         // The quorum drill is rare, because its simulated hour costs as much as several whole runs.
         let chance = if self.scenario.shared_storage { 100 } else { 10 };
-        let description = if self.drill_rng.per_mille(chance) {
-            self.lose_quorum()
-        } else {
-            let description = self.drill_rng.coin_flip().then(|| self.fail_switch()).flatten();
-            description.unwrap_or_else(|| self.hang_daemon())
-        };
+        if self.rngs.get("drills").per_mille(chance) {
+            return self.check_harmless(Self::lose_quorum);
+        }
+        let fails_switch = self.rngs.get("drills").coin_flip();
+        self.check_harmless(|world| {
+            fails_switch.then(|| world.fail_switch()).flatten().unwrap_or_else(|| world.hang_daemon())
+        });
+    }
+
+    /// Runs `drill`, which returns its description.
+    pub fn check_harmless(&mut self, drill: impl FnOnce(&mut Self) -> String) {
+        let before = self.active_tasks();
+        let description = drill(self);
         self.run_for(WAIT_AFTER_DRILL);
         if let Some(task) = before.difference(&self.active_tasks()).next() {
             self.fail_check("harm", format!("task {task} does not run any more after {description}"));
@@ -40,8 +46,8 @@ impl World {
     }
 
     fn hang_daemon(&mut self) -> String {
-        let host = self.drill_rng.below(self.hosts.len());
-        let pause = Duration::from_secs([1, 5, 20][self.drill_rng.below(3)]);
+        let host = self.rngs.get("drills").below(self.hosts.len());
+        let pause = Duration::from_secs([1, 5, 20][self.rngs.get("drills").below(3)]);
         let pause = pause.min(self.scenario.node_loss.unwrap_or_default().agent - RECONNECT_MARGIN);
         let description = format!("the daemon of host {host} hangs for {pause:?}");
         self.log(&description);
@@ -53,7 +59,7 @@ impl World {
 
     /// Disconnects half of the hosts for a while, and returns a description of the drill. Returns `None` if there is no
     /// leader or the leader would lose its majority.
-    fn fail_switch(&mut self) -> Option<String> {
+    pub fn fail_switch(&mut self) -> Option<String> {
         let leader = self.leader()?;
         let hosts = (0..self.hosts.len()).filter(|host| self.hosts[*host].agent.is_some());
         let (managers, mut disconnected): (Vec<usize>, Vec<usize>) =

@@ -4,12 +4,37 @@ use std::time::Duration;
 
 use swarm_model::NodeId;
 
+use super::generator::Action;
+use super::rng::SimRng;
 use super::world::{Repair, SimEvent, World};
 
 /// The isolation is long enough for the tasks of a disconnected host to be replaced elsewhere, with a margin.
 const MAX_ISOLATION: Duration = Duration::from_secs(50);
 /// The time for warm copies to catch up: two refresh intervals.
 const COPY_CATCH_UP_TIME: Duration = Duration::from_secs(10);
+const HOST_FAULT_INTERVAL: Duration = Duration::from_secs(7);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(2_400);
+/// A fault with this weight happens once per `Scenario::fault_interval`, on average.
+const FULL_WEIGHT: u32 = 34;
+
+/// Each fault has a name and a number of shares. A seed draws a weight for each share.
+const FAULTS: &[(&str, u32, Action)] = &[
+    ("manager crashes", 3, World::crash_random_manager),
+    ("leader crashes", 1, World::crash_leader),
+    ("manager pauses", 1, World::pause_manager),
+    ("agent kills", 2, World::kill_random_agent),
+    ("agent pauses", 1, World::pause_agent),
+    ("power switches", 1, World::toggle_host_power),
+    ("reboots", 1, World::reboot_host),
+    ("isolations", 2, World::isolate_host),
+    ("one-way partitions", 1, World::block_one_direction),
+    ("partitions", 1, World::partition_network),
+    ("full manager disks", 1, World::fill_disk),
+    ("restarts of all managers", 1, World::restart_all_managers),
+    ("container kills", 3, World::kill_container),
+    ("broken streams", 4, World::break_random_stream),
+    ("leadership transfers", 1, |world, _| world.step_down()),
+];
 
 impl World {
     /// Starts the random faults and the random operator.
@@ -22,50 +47,39 @@ impl World {
             host.runtime.network_failures = self.scenario.network_failures;
         }
         self.log("faults begin");
-        self.schedule(Duration::ZERO, SimEvent::OperatorAction);
-        self.schedule(Duration::from_secs(1), SimEvent::InjectFault);
+        self.start_operator();
+        self.start_commands();
+        self.start_fault_generators();
         self.schedule(Duration::ZERO, SimEvent::PollMembership);
         if self.scenario.shared_storage {
             for host in 0..self.hosts.len() {
                 self.schedule(Duration::from_millis(100 * host as u64), SimEvent::RenewLeases { host });
             }
         }
-        if self.scenario.host_faults {
-            self.schedule(Duration::from_secs(1), SimEvent::InjectHostFault);
-        }
-        if self.scenario.maintenance {
-            self.schedule(Duration::from_secs(1), SimEvent::StartMaintenance);
-        }
     }
 
-    pub fn inject_fault(&mut self) {
-        if !self.faults_enabled {
-            return;
+    fn start_fault_generators(&mut self) {
+        let interval = self.scenario.fault_interval;
+        for &(name, shares, action) in FAULTS {
+            let mut rng = SimRng::new(self.seed, "fault weights").substream(name);
+            let weight = (0..shares).map(|_| [0, 1, 1, 3][rng.below(4)]).sum();
+            self.start_generator(name, weight, interval * FULL_WEIGHT, action);
         }
-        if self.damage_rng.per_mille(self.scenario.damage_per_mille) {
-            self.damage_random_disk();
+        self.start_generator("brief outages", 1, interval * 25, Self::start_brief_outage);
+        self.start_generator(
+            "disk damage",
+            self.scenario.damage_per_mille,
+            interval * 1_000,
+            Self::damage_random_disk,
+        );
+        if self.scenario.host_faults {
+            self.start_generator("clock corrections", 1, HOST_FAULT_INTERVAL, Self::correct_random_clock);
+            self.start_generator("full host disks", 1, HOST_FAULT_INTERVAL, Self::fill_host_disk);
+            self.start_generator("hanging hosts", 1, HOST_FAULT_INTERVAL, Self::hang_operations);
         }
-        self.maybe_brief_outage();
-        match self.fault_rng.weighted(&self.scenario.fault_weights).unwrap_or_default() {
-            0..=2 => self.crash_random_manager(),
-            3 => self.crash_leader(),
-            4 => self.pause_manager(),
-            5..=6 => self.kill_random_agent(),
-            7 => self.pause_agent(),
-            8 => self.toggle_host_power(),
-            9 => self.reboot_host(),
-            10..=11 => self.isolate_host(),
-            12 => self.block_one_direction(),
-            13 => self.partition_network(),
-            14 => self.fill_disk(),
-            15 => self.restart_all_managers(),
-            16..=18 => self.kill_container(),
-            19 => self.step_down(),
-            _ => self.break_random_stream(),
+        if self.scenario.maintenance {
+            self.start_generator("maintenance", 1, MAINTENANCE_INTERVAL, Self::start_maintenance);
         }
-        let pause = self.scenario.fault_interval.as_micros() as u64;
-        let after = self.fault_rng.micros(pause / 4..2 * pause);
-        self.schedule(after, SimEvent::InjectFault);
     }
 
     pub fn repair_fault(&mut self, repair: Repair) {
@@ -110,32 +124,32 @@ impl World {
         self.resume_streams();
     }
 
-    fn crash_random_manager(&mut self) {
-        let manager = self.random_manager();
-        self.crash_and_restart(manager);
+    fn crash_random_manager(&mut self, rng: &mut SimRng) {
+        let manager = self.random_manager(rng);
+        self.crash_and_restart(rng, manager);
     }
 
-    pub fn crash_leader(&mut self) {
+    pub fn crash_leader(&mut self, rng: &mut SimRng) {
         if let Some(leader) = self.leader() {
-            self.crash_and_restart(leader);
+            self.crash_and_restart(rng, leader);
         }
     }
 
-    fn crash_and_restart(&mut self, manager: usize) {
+    fn crash_and_restart(&mut self, rng: &mut SimRng, manager: usize) {
         self.crash_manager(manager);
-        let after = self.fault_rng.millis(5..3_000);
+        let after = rng.millis(5..3_000);
         self.schedule(after, SimEvent::StartManager { manager });
     }
 
-    fn restart_all_managers(&mut self) {
+    fn restart_all_managers(&mut self, rng: &mut SimRng) {
         for manager in 0..self.managers.len() {
-            self.crash_and_restart(manager);
+            self.crash_and_restart(rng, manager);
         }
     }
 
-    fn pause_manager(&mut self) {
-        let manager = self.random_manager();
-        let pause = self.fault_rng.millis(100..7_000);
+    fn pause_manager(&mut self, rng: &mut SimRng) {
+        let manager = self.random_manager(rng);
+        let pause = rng.millis(100..7_000);
         self.log(&format!("manager {manager} hangs for {pause:?}"));
         self.managers[manager].paused_until = self.now + pause;
     }
@@ -148,34 +162,29 @@ impl World {
         }
     }
 
-    fn random_manager(&mut self) -> usize {
+    fn random_manager(&mut self, rng: &mut SimRng) -> usize {
         let members: Vec<usize> =
             (0..self.managers.len()).filter(|manager| self.managers[*manager].is_member).collect();
-        self.fault_rng.pick(&members).copied().unwrap_or_default()
+        rng.pick(&members).copied().unwrap_or_default()
     }
 
-    fn random_host(&mut self) -> usize {
-        let hosts = self.hosts.len();
-        self.fault_rng.below(hosts)
-    }
-
-    fn kill_random_agent(&mut self) {
-        let host = self.random_host();
+    fn kill_random_agent(&mut self, rng: &mut SimRng) {
+        let host = rng.below(self.hosts.len());
         self.kill_agent(host);
-        let after = self.fault_rng.millis(5..2_000);
+        let after = rng.millis(5..2_000);
         self.schedule(after, SimEvent::StartAgent { host });
     }
 
-    fn pause_agent(&mut self) {
-        let host = self.random_host();
-        let pause = self.fault_rng.millis(100..5_000);
+    fn pause_agent(&mut self, rng: &mut SimRng) {
+        let host = rng.below(self.hosts.len());
+        let pause = rng.millis(100..5_000);
         self.log(&format!("agent {host} hangs for {pause:?}"));
         self.hosts[host].paused_until = self.now + pause;
     }
 
     /// Switches a random host off or on. A host stays off until it is chosen again or the faults end.
-    fn toggle_host_power(&mut self) {
-        let host = self.random_host();
+    fn toggle_host_power(&mut self, rng: &mut SimRng) {
+        let host = rng.below(self.hosts.len());
         if self.hosts[host].is_removed {
             return;
         }
@@ -186,26 +195,26 @@ impl World {
         }
     }
 
-    fn reboot_host(&mut self) {
-        let host = self.random_host();
+    fn reboot_host(&mut self, rng: &mut SimRng) {
+        let host = rng.below(self.hosts.len());
         if self.hosts[host].is_powered_on && !self.hosts[host].is_removed {
             self.power_off(host);
             self.power_on(host);
         }
     }
 
-    fn isolate_host(&mut self) {
-        let host = self.random_host();
+    fn isolate_host(&mut self, rng: &mut SimRng) {
+        let host = rng.below(self.hosts.len());
         // Only a worker is isolated for long, and only one at a time. A manager would decide nothing new meanwhile, and
         // its earlier decisions would arrive far too late.
         let is_first = (0..self.hosts.len()).all(|host| !self.is_isolated(host));
         if self.scenario.shared_storage && !self.managers[host].is_member && is_first {
-            return self.isolate_for_long(host);
+            return self.isolate_for_long(rng, host);
         }
         self.log(&format!("host {host} is cut off"));
         for other in 0..self.hosts.len() {
-            self.block_temporarily(host, other);
-            self.block_temporarily(other, host);
+            self.block_temporarily(rng, host, other);
+            self.block_temporarily(rng, other, host);
         }
     }
 
@@ -215,16 +224,17 @@ impl World {
         self.run_for(COPY_CATCH_UP_TIME);
         let volumes = self.committed.volumes.values().filter(|volume| !volume.copies.is_empty());
         let owners: Vec<NodeId> = volumes.filter_map(|volume| volume.owner.node).collect();
-        let owner = self.fault_rng.pick(&owners).copied();
+        let rng = &mut self.rngs.get("isolated volume owner").fork();
+        let owner = rng.pick(&owners).copied();
         if let Some(host) = self.hosts.iter().position(|host| Some(host.node) == owner) {
-            self.isolate_for_long(host);
+            self.isolate_for_long(rng, host);
             self.run_for(MAX_ISOLATION);
         }
     }
 
     /// Isolates the host long enough for its tasks to be replaced. The repair of other faults does not reconnect it.
-    fn isolate_for_long(&mut self, host: usize) {
-        let after = self.fault_rng.millis(25_000..MAX_ISOLATION.as_millis() as u64);
+    fn isolate_for_long(&mut self, rng: &mut SimRng, host: usize) {
+        let after = rng.millis(25_000..MAX_ISOLATION.as_millis() as u64);
         self.log(&format!("host {host} is cut off for {after:?}"));
         self.hosts[host].isolated_until = self.now + after;
         self.block_all(host);
@@ -246,15 +256,15 @@ impl World {
         }
     }
 
-    fn block_one_direction(&mut self) {
-        let (from, to) = (self.random_host(), self.random_host());
+    fn block_one_direction(&mut self, rng: &mut SimRng) {
+        let (from, to) = (rng.below(self.hosts.len()), rng.below(self.hosts.len()));
         self.log(&format!("nothing gets from host {from} to host {to}"));
-        self.block_temporarily(from, to);
+        self.block_temporarily(rng, from, to);
     }
 
-    fn block_temporarily(&mut self, from: usize, to: usize) {
+    fn block_temporarily(&mut self, rng: &mut SimRng, from: usize, to: usize) {
         self.block(from, to);
-        let after = self.fault_rng.millis(50..6_000);
+        let after = rng.millis(50..6_000);
         self.schedule(after, SimEvent::EndFault(Repair::Link { from, to }));
     }
 
@@ -266,39 +276,39 @@ impl World {
         }
     }
 
-    fn partition_network(&mut self) {
-        let sides: Vec<bool> = (0..self.hosts.len()).map(|_| self.fault_rng.coin_flip()).collect();
+    fn partition_network(&mut self, rng: &mut SimRng) {
+        let sides: Vec<bool> = (0..self.hosts.len()).map(|_| rng.coin_flip()).collect();
         self.log(&format!("the network splits: {sides:?}"));
         for from in 0..sides.len() {
             for to in (0..sides.len()).filter(|to| sides[*to] != sides[from]) {
                 self.block(from, to);
             }
         }
-        let after = self.fault_rng.millis(100..6_000);
+        let after = rng.millis(100..6_000);
         self.schedule(after, SimEvent::EndFault(Repair::Network));
     }
 
-    fn fill_disk(&mut self) {
-        let manager = self.random_manager();
+    fn fill_disk(&mut self, rng: &mut SimRng) {
+        let manager = self.random_manager(rng);
         self.log(&format!("the disk of manager {manager} is full"));
         self.managers[manager].disk.is_full = true;
-        let after = self.fault_rng.millis(100..3_000);
+        let after = rng.millis(100..3_000);
         self.schedule(after, SimEvent::EndFault(Repair::DiskSpace { manager }));
     }
 
-    fn kill_container(&mut self) {
-        let host = self.random_host();
+    fn kill_container(&mut self, rng: &mut SimRng) {
+        let host = rng.below(self.hosts.len());
         let running: Vec<_> = self.hosts[host].runtime.running().map(|it| it.assignment.task).collect();
-        let Some(task) = self.fault_rng.pick(&running).copied() else { return };
-        let code = self.fault_rng.in_range(0..2) as i32;
+        let Some(task) = rng.pick(&running).copied() else { return };
+        let code = rng.in_range(0..2) as i32;
         let exit = swarm_agent_core::Exit::Code { code, signal: None, oom_killed: false };
         let boot = self.hosts[host].boot;
         self.schedule(Duration::ZERO, SimEvent::ContainerExits { host, boot, task, exit });
     }
 
-    fn break_random_stream(&mut self) {
+    fn break_random_stream(&mut self, rng: &mut SimRng) {
         let streams: Vec<u64> = self.streams.keys().copied().collect();
-        if let Some(stream) = self.fault_rng.pick(&streams).copied() {
+        if let Some(stream) = rng.pick(&streams).copied() {
             self.break_stream(stream);
         }
     }

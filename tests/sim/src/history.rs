@@ -329,7 +329,7 @@ impl RequestHistory {
             let newest = *register.acknowledged.last().filter(|version| **version <= committed.applied)?;
             let stored = match object {
                 RegisterKey::Service(id) => {
-                    let service = committed.services.values().find(|it| it.id.to_string() == *id);
+                    let service = id.parse().ok().and_then(|id| committed.services.get(&id));
                     service.map(|it| (it.version, RegisterValue::Spec(it.spec.clone())))
                 }
                 RegisterKey::Image(name) => committed

@@ -12,7 +12,7 @@ use super::clock::Clock;
 use super::disk::Disk;
 use super::leases::PendingStart;
 use super::mutation::Mutation;
-use super::rng::{RngStream, SimRng};
+use super::rng::SimRng;
 use super::runtime::{Deferred, FakeRuntime};
 use super::specs;
 use super::streams::ToManager;
@@ -79,7 +79,7 @@ impl Host {
             node: specs::node_id(host),
             engine: specs::engine(host),
             tasks_before_shrink: BTreeSet::new(),
-            runtime: FakeRuntime::new(SimRng::new(seed ^ (host as u64) << 48, RngStream::Runtime)),
+            runtime: FakeRuntime::new(SimRng::new(seed, &format!("runtime {host}"))),
             agent: None,
             incarnation: 0,
             boot: 0,
@@ -104,7 +104,7 @@ impl Host {
 impl World {
     pub fn start_agent(&mut self, host: usize) {
         let drift = self.random_drift();
-        let jitter_seed = self.core_rng.in_range(0..u64::MAX);
+        let jitter_seed = self.rngs.get("agent cores").in_range(0..u64::MAX);
         // The manager addresses that the operator passes on a join. Afterwards the agent uses its stored list.
         let there = self.committed.nodes.values().filter_map(|node| node.manager_address.clone());
         let first = (0..self.scenario.managers).map(specs::address);

@@ -5,6 +5,7 @@ use std::time::Duration;
 use swarm_agent_core::{Event, Operation};
 
 use super::mutation::Mutation;
+use super::rng::SimRng;
 use super::world::{Repair, SimEvent, World};
 
 const HOUR_MICROS: i64 = 3_600_000_000;
@@ -17,7 +18,7 @@ impl World {
         let in_1970 = 60_000_000 - self.now.as_micros() as i64;
         for host in 0..self.hosts.len() {
             let errors = [0, 0, 6 * HOUR_MICROS, -6 * HOUR_MICROS, in_1970];
-            self.hosts[host].clock_error_micros = errors[self.host_fault_rng.below(errors.len())];
+            self.hosts[host].clock_error_micros = errors[self.rngs.get("clock errors").below(errors.len())];
         }
     }
 
@@ -27,26 +28,21 @@ impl World {
         if error < -24 * HOUR_MICROS { RESET_CLOCK_ERROR_MICROS } else { error }
     }
 
-    pub fn inject_host_fault(&mut self) {
-        if !self.faults_enabled {
-            return;
-        }
-        let host = self.host_fault_rng.below(self.hosts.len());
-        let duration = self.host_fault_rng.millis(500..20_000);
-        match self.host_fault_rng.below(3) {
-            0 => self.correct_clock(host),
-            1 => {
-                self.set_disk_full(host, true);
-                self.schedule(duration, SimEvent::EndFault(Repair::HostDiskSpace { host }));
-            }
-            _ => {
-                self.log(&format!("operations on host {host} hang"));
-                self.hosts[host].operations_hang = true;
-                self.schedule(duration, SimEvent::EndFault(Repair::HungOperations { host }));
-            }
-        }
-        let after = self.host_fault_rng.millis(500..6_000);
-        self.schedule(after, SimEvent::InjectHostFault);
+    pub fn correct_random_clock(&mut self, rng: &mut SimRng) {
+        self.correct_clock(rng.below(self.hosts.len()));
+    }
+
+    pub fn fill_host_disk(&mut self, rng: &mut SimRng) {
+        let host = rng.below(self.hosts.len());
+        self.set_disk_full(host, true);
+        self.schedule(rng.millis(500..20_000), SimEvent::EndFault(Repair::HostDiskSpace { host }));
+    }
+
+    pub fn hang_operations(&mut self, rng: &mut SimRng) {
+        let host = rng.below(self.hosts.len());
+        self.log(&format!("operations on host {host} hang"));
+        self.hosts[host].operations_hang = true;
+        self.schedule(rng.millis(500..20_000), SimEvent::EndFault(Repair::HungOperations { host }));
     }
 
     pub fn end_host_faults(&mut self, host: usize) {
@@ -97,7 +93,7 @@ impl World {
                 | Operation::ProgramNetworks(_)
         );
         let it = &mut self.hosts[host];
-        if !can_hang || !it.operations_hang || self.host_fault_rng.coin_flip() {
+        if !can_hang || !it.operations_hang || self.rngs.get("hung operations").coin_flip() {
             return Some(operation);
         }
         it.agent.as_mut()?.hung_operations.push(operation);

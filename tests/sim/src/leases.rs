@@ -68,7 +68,8 @@ impl World {
             |manager: &usize| self.managers[*manager].process.is_some() && self.is_connected(host, *manager);
         let managers: Vec<usize> = (0..self.managers.len()).filter(reached).collect();
         let (node, boot) = (it.node, it.boot);
-        let Some(manager) = self.lease_rng.pick(&managers).copied().filter(|_| !tasks.is_empty()) else {
+        let Some(manager) = self.rngs.get("leases").pick(&managers).copied().filter(|_| !tasks.is_empty())
+        else {
             return;
         };
         let id = self.operator.next_request_id();
@@ -87,7 +88,8 @@ impl World {
         let arrives = it.boot == boot && it.agent.is_some() && self.is_connected(host, manager);
         if let (true, Ok(AnyResponse::Leases(tasks))) = (arrives, result) {
             // The host's clock may be up to 2% slow, which extends the lease.
-            let duration = LEASE_DURATION + LEASE_DURATION * self.lease_rng.in_range(0..3) as u32 / 100;
+            let duration =
+                LEASE_DURATION + LEASE_DURATION * self.rngs.get("leases").in_range(0..3) as u32 / 100;
             for task in tasks {
                 self.apply_lease(host, *task, sent_at + duration);
             }
@@ -112,7 +114,7 @@ impl World {
         container.leased_until = container.leased_until.max(until);
         let starts_writing = std::mem::take(&mut container.is_frozen) || has_started;
         let slot = (container.assignment.service, container.assignment.slot);
-        let late = Duration::from_millis(self.lease_rng.in_range(0..MAX_OVERRUN_MILLIS));
+        let late = Duration::from_millis(self.rngs.get("leases").in_range(0..MAX_OVERRUN_MILLIS));
         self.schedule_at(until + late, SimEvent::LeaseExpires { host, boot, task });
         let others = (0..self.hosts.len()).filter(|other| *other != host && starts_writing);
         let writes = |other: &usize| {

@@ -19,8 +19,8 @@ mod disk;
 mod disk_damage;
 mod drills;
 mod faults;
+mod generator;
 mod hidden_settings;
-pub mod hints;
 mod history;
 mod host;
 mod host_faults;
@@ -30,6 +30,7 @@ mod manager;
 mod members;
 mod memory_reports;
 mod mutation;
+mod mutation_scripts;
 pub mod mutation_search;
 mod network;
 mod network_tables;
@@ -89,15 +90,18 @@ pub struct RunResult {
 
 /// Runs one seed. With `verbose`, prints each trace line at once. A panic in a core counts as a violation.
 pub fn run(seed: u64, mutation: Option<Mutation>, verbose: bool) -> RunResult {
-    let mut world = World::new(seed, mutation, verbose);
-    let result = std::panic::catch_unwind(AssertUnwindSafe(|| world.run()));
+    run_world(World::new(seed, mutation, verbose), World::run)
+}
+
+fn run_world(mut world: World, steps: impl FnOnce(&mut World)) -> RunResult {
+    let result = std::panic::catch_unwind(AssertUnwindSafe(|| steps(&mut world)));
     if let Err(panic) = result {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
         world.fail_check("panic", text.unwrap_or_else(|| "of an unknown kind".to_owned()));
     }
     RunResult {
-        seed,
+        seed: world.seed,
         trace: world.trace.last_lines(),
         digest: world.trace.digest(),
         event_count: world.event_count(),
@@ -134,7 +138,6 @@ impl World {
     }
 
     /// Creates the cluster and adds its nodes through the API.
-    #[cfg(test)]
     fn form_cluster(&mut self) {
         self.init_cluster();
         if self.violation.is_none() {

@@ -1,14 +1,12 @@
 //! `sim`: runs the simulator. Exits with 0 if all checks passed, and with 1 otherwise.
 
-use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
 use mimalloc::MiMalloc;
 use swarm_sim::campaign::{self, CampaignReport};
-use swarm_sim::hints::{self, SeedHints};
-use swarm_sim::mutation_search::{self, SearchResult};
+use swarm_sim::mutation_search::{self, Detection, SearchResult, SeedCounts};
 use swarm_sim::{Mutation, RunResult, Violation, run};
 
 #[global_allocator]
@@ -27,12 +25,9 @@ struct Arguments {
     /// Run seeds until one fails
     #[arg(long)]
     forever: bool,
-    /// Prove that the checkers see: every deliberate bug must make a seed fail
+    /// Test the checks: each deliberate bug must fail its script, or else a seed
     #[arg(long)]
     mutations: bool,
-    /// Write each deliberate bug's catching seed to tests/sim/mutation-seeds.txt; --mutations tries those seeds first
-    #[arg(long, requires = "mutations", conflicts_with_all = ["seed", "seeds"])]
-    record_seeds: bool,
     /// With one deliberate bug
     #[arg(long, value_parser = parse_mutation)]
     mutation: Option<Mutation>,
@@ -42,9 +37,12 @@ struct Arguments {
     /// Threads
     #[arg(long, default_value_t = std::thread::available_parallelism().map_or(1, usize::from))]
     jobs: usize,
-    /// Seeds that a deliberate bug may survive
-    #[arg(long, default_value_t = 300)]
+    /// Seeds that a deliberate bug without a script may survive
+    #[arg(long, default_value_t = 40)]
     most: u64,
+    /// Seeds with which each script must catch its deliberate bug
+    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..))]
+    script_seeds: u64,
 }
 
 fn main() -> ExitCode {
@@ -55,16 +53,12 @@ fn main() -> ExitCode {
     let tell = |report: &CampaignReport| {
         if arguments.json { print_json_report(report) } else { print_report(report) }
     };
-    let passes = match (arguments.seed, arguments.seeds, arguments.mutations, arguments.forever) {
+    let passes = match (arguments.seed, arguments.seeds.clone(), arguments.mutations, arguments.forever) {
         (Some(seed), ..) => replay(seed, arguments.mutation, arguments.json),
         (None, Some(range), ..) => tell(&run(range)),
-        (None, None, true, _) => verify_mutations(arguments.most, arguments.jobs, arguments.record_seeds)
-            .unwrap_or_else(|error| {
-                eprintln!("error: {error}");
-                false
-            }),
+        (None, None, true, _) => verify_mutations(&arguments),
         (None, None, false, true) => run_until_failure(|range| tell(&run(range))),
-        (None, None, false, false) => tell(&run(0..200)),
+        (None, None, false, false) => tell(&run(0..300)),
     };
     if passes { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
@@ -169,37 +163,23 @@ fn run_until_failure(passes: impl Fn(std::ops::Range<u64>) -> bool) -> bool {
     false
 }
 
-fn verify_mutations(max_seed: u64, jobs: usize, record: bool) -> Result<bool, String> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(hints::HINTS_FILE);
-    let text =
-        std::fs::read_to_string(&path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
-    let hints: SeedHints = text.parse().map_err(|error| format!("invalid {}: {error}", path.display()))?;
-    println!("{:<24} {:>4}  {:<20} WHAT IS WRONG", "DELIBERATE BUG", "SEED", "CAUGHT BY");
-    let found = mutation_search::search_all(Mutation::ALL, &hints, max_seed, jobs, print_search_result);
-    let detected = found.iter().filter(|result| result.detection.is_some()).count();
-    println!("{detected} of {} deliberate bugs were seen within {max_seed} seeds each", found.len());
-    let caught = found.iter().filter_map(|result| Some((result.mutation, result.detection.as_ref()?.seed)));
-    let current = hints.updated(caught);
-    let stale = hints.differences(&current);
-    if record {
-        std::fs::write(&path, current.to_string())
-            .map_err(|error| format!("cannot write {}: {error}", path.display()))?;
-        println!("wrote {}; seeds changed: {}", path.display(), stale.len());
-    } else if !stale.is_empty() {
-        println!("stale seeds in {}: {}", path.display(), stale.join(", "));
-        println!("to update the file, run: cargo sim --mutations --record-seeds");
-    }
-    Ok(detected == found.len())
+fn verify_mutations(arguments: &Arguments) -> bool {
+    let mutations = arguments.mutation.as_ref().map_or(Mutation::ALL, std::slice::from_ref);
+    let seeds = SeedCounts { search: arguments.most, script: arguments.script_seeds };
+    println!("{:<24} {:>6}  {:<20} WHAT IS WRONG", "DELIBERATE BUG", "SEED", "CAUGHT BY");
+    let caught = mutation_search::count_caught(mutations, seeds, arguments.jobs, print_search_result);
+    println!("{caught} of {} deliberate bugs were caught", mutations.len());
+    caught == mutations.len()
 }
 
-fn print_search_result(result: &SearchResult) {
-    let (name, description) = (result.mutation.name(), result.mutation.describe());
-    match &result.detection {
-        Some(caught) => {
-            let Violation { check, text } = &caught.violation;
-            println!("{name:<24} {:>4}  {check:<20} {description}: {text}", caught.seed);
+fn print_search_result(mutation: Mutation, result: &SearchResult) {
+    let (name, description) = (mutation.name(), mutation.describe());
+    match result {
+        Ok(Detection { seed, violation: Violation { check, text } }) => {
+            let seed = seed.map_or("script".to_owned(), |seed| seed.to_string());
+            println!("{name:<24} {seed:>6}  {check:<20} {description}: {text}");
         }
-        None => println!("{name:<24} {:>4}  {:<20} {description}", "-", "NOT SEEN"),
+        Err(reason) => println!("{name:<24} {:>6}  {:<20} {description}: {reason}", "-", "NOT CAUGHT"),
     }
 }
 

@@ -9,6 +9,7 @@ use swarm_manager_core::interface::Event;
 use swarm_model::{AgentMessage, DowntimeCause, NodeRole, ShutdownNotice};
 
 use super::mutation::Mutation;
+use super::rng::SimRng;
 use super::streams::ToManager;
 use super::world::{SimEvent, World};
 
@@ -17,20 +18,15 @@ const POWER_OFF_DELAY: Duration = Duration::from_millis(50);
 
 impl World {
     /// Starts maintenance on a random host, even if another host's maintenance is in progress.
-    pub fn start_maintenance(&mut self) {
-        if !self.faults_enabled {
-            return;
-        }
+    pub fn start_maintenance(&mut self, rng: &mut SimRng) {
         let hosts = self.hosts.len();
-        let host = self.maintenance_rng.below(hosts);
-        let notice = match self.maintenance_rng.below(5) {
+        let host = rng.below(hosts);
+        let notice = match rng.below(5) {
             0..=2 => ShutdownNotice::Restart,
             3 => ShutdownNotice::Shutdown,
             _ => ShutdownNotice::Leave,
         };
         self.announce_shutdown(host, notice);
-        let after = self.maintenance_rng.millis(100..5_000);
-        self.schedule(after, SimEvent::StartMaintenance);
     }
 
     pub fn announce_shutdown(&mut self, host: usize, notice: ShutdownNotice) {
@@ -73,7 +69,7 @@ impl World {
                 let forgets = self.mutator.is_active(Mutation::ForgetDeparture);
                 // If no manager recorded the notice, the restart must be short.
                 let longest = if response.is_recorded || forgets { 25_000 } else { 2_000 };
-                let after = self.maintenance_rng.millis(5..longest);
+                let after = self.rngs.get("maintenance durations").millis(5..longest);
                 self.log(&format!("agent {host} restarts, and is back in {after:?}"));
                 self.stop_agent(host);
                 self.hosts[host].away_until = self.now + after;
@@ -97,8 +93,11 @@ impl World {
         if self.hosts[host].has_left {
             return;
         }
-        let after =
-            if self.faults_enabled { self.maintenance_rng.millis(100..15_000) } else { Duration::ZERO };
+        let after = if self.faults_enabled {
+            self.rngs.get("maintenance durations").millis(100..15_000)
+        } else {
+            Duration::ZERO
+        };
         let boot = self.hosts[host].boot;
         self.schedule(after, SimEvent::SwitchOn { host, boot });
     }

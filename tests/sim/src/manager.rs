@@ -90,7 +90,7 @@ impl World {
         self.jump_clock(index);
         let (skew, drift) =
             (self.managers[index].clock_offset_micros + self.manager_clock_error(index), self.random_drift());
-        let seed = self.core_rng.seed();
+        let seed = self.rngs.get("manager cores").seed();
         let now = self.now;
         self.tamper_disk(index);
         let recovered = match self.managers[index].disk.recover() {
@@ -137,29 +137,35 @@ impl World {
     /// Sometimes changes the clock's offset, because the wall clock may be set between two processes.
     fn jump_clock(&mut self, index: usize) {
         let skew = self.scenario.max_skew_micros;
-        if skew > 0 && self.managers[index].incarnation == 0 || self.fault_rng.per_mille(200) {
+        if skew > 0 && self.managers[index].incarnation == 0 || self.rngs.get("clock jumps").per_mille(200) {
             let range = 2 * skew as u64 + 1;
-            self.managers[index].clock_offset_micros = self.fault_rng.in_range(0..range) as i64 - skew;
+            self.managers[index].clock_offset_micros =
+                self.rngs.get("clock jumps").in_range(0..range) as i64 - skew;
         }
     }
 
     pub fn random_drift(&mut self) -> i64 {
         let drift = self.scenario.max_drift_ppm;
-        self.core_rng.in_range(0..2 * drift as u64 + 1) as i64 - drift
+        self.rngs.get("clock drift").in_range(0..2 * drift as u64 + 1) as i64 - drift
     }
 
     /// Simulates SIGKILL and a power failure at once: only a prefix of the unsynced writes survives.
     pub fn crash_manager(&mut self, index: usize) {
+        let rng = self.rngs.get("unsynced writes");
+        let surviving = SurvivingWrites {
+            appends: rng.in_range(0..1 << 32),
+            checkpoint: rng.coin_flip(),
+            half_snapshot: rng.coin_flip(),
+            half_checkpoint: rng.coin_flip(),
+        };
+        self.crash_manager_keeping(index, surviving);
+    }
+
+    pub fn crash_manager_keeping(&mut self, index: usize, surviving: SurvivingWrites) {
         if self.managers[index].process.is_none() {
             return;
         }
         self.log(&format!("manager {index} crashes"));
-        let surviving = SurvivingWrites {
-            appends: self.disk_rng.in_range(0..1 << 32),
-            checkpoint: self.disk_rng.coin_flip(),
-            half_snapshot: self.disk_rng.coin_flip(),
-            half_checkpoint: self.damage_rng.coin_flip(),
-        };
         self.managers[index].disk.lose_unsynced(surviving);
         self.handle_manager_exit(index);
     }
@@ -302,7 +308,7 @@ impl World {
                 if overlaps && !self.mutator.is_active(Mutation::SkipCheckpoint) {
                     self.fail_check("checkpoint", format!("manager {index} writes two checkpoints at once"));
                 }
-                let after = self.disk_rng.micros(500..20_000);
+                let after = self.rngs.get("disk latency").micros(500..20_000);
                 self.schedule(after, SimEvent::CheckpointDone { manager: index, incarnation, index: done });
             }
             Effect::TruncateLog { up_to } => {
@@ -344,8 +350,12 @@ impl World {
                 .schedule(BATCH_WINDOW, SimEvent::ManagerEvent { manager: index, incarnation, event });
         }
         manager.disk.write(persist);
-        let slow = self.faults_enabled && self.disk_rng.per_mille(self.scenario.slow_syncs);
-        let duration = if slow { self.disk_rng.millis(300..3_000) } else { self.disk_rng.micros(100..900) };
+        let slow = self.faults_enabled && self.rngs.get("slow syncs").per_mille(self.scenario.slow_syncs);
+        let duration = if slow {
+            self.rngs.get("slow syncs").millis(300..3_000)
+        } else {
+            self.rngs.get("disk latency").micros(100..900)
+        };
         let done = self.managers[index].disk_free_at.max(self.now) + duration;
         self.managers[index].disk_free_at = done;
         if self.mutator.is_active(Mutation::AnswerPersistedEarly) {
@@ -419,11 +429,8 @@ impl World {
     fn handle_leadership(&mut self, index: usize, leadership: Leadership) {
         self.log(&format!("manager {index}: {leadership:?}"));
         self.managers[index].leader_term = None;
-        // Only restore scenarios reseed the IDs, so that the seeds of all other runs produce the same runs as before.
-        if self.scenario.restores
-            && let Some(process) = &mut self.managers[index].process
-        {
-            process.core.reseed_ids(self.core_rng.seed());
+        if let Some(process) = &mut self.managers[index].process {
+            process.core.reseed_ids(self.rngs.get("IDs").seed());
         }
         if let Leadership::Leader { term } = leadership {
             self.managers[index].leader_term = Some(term);
@@ -450,7 +457,7 @@ impl World {
             self.fail_check("stop", format!("manager {index} stopped: {reason}"));
         }
         self.crash_manager(index);
-        let after = self.fault_rng.millis(100..2_000);
+        let after = self.rngs.get("manager restarts").millis(100..2_000);
         self.schedule(after, SimEvent::StartManager { manager: index });
     }
 }

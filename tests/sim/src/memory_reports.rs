@@ -6,7 +6,7 @@ use std::time::Duration;
 use swarm_manager_core::interface::{Event, MemoryReport, TaskMemory};
 use swarm_model::{Node, Service};
 
-use crate::rng::{RngStream, SimRng};
+use crate::rng::SimRng;
 use crate::world::{SimEvent, World};
 
 const MAX_OUTSIDE_BYTES: u64 = 512 << 20;
@@ -22,7 +22,7 @@ pub struct MemoryReports {
 
 impl MemoryReports {
     pub fn new(seed: u64) -> Self {
-        let mut rng = SimRng::new(seed, RngStream::Memory);
+        let mut rng = SimRng::new(seed, "memory reports");
         let max_task_bytes = [0, 128, 128, 128, 256, 256, 1_024, 1_024][rng.below(8)] << 20;
         Self { max_task_bytes, host_without_reports: rng.below(12), host_with_old_agent: rng.below(12), rng }
     }

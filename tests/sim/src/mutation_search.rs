@@ -1,111 +1,112 @@
-//! Proves that the checks detect bugs: for each mutation, finds a seed that fails with it and passes without it.
+//! Proves that the checks detect bugs: for each mutation, finds a run that fails with it and passes without it.
 
-use std::collections::BTreeMap;
-use std::sync::Mutex;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::hints::SeedHints;
+use super::mutation_scripts::{self, INCOMPLETE, Script};
 use super::{Mutation, Violation, run};
 
-#[derive(Debug)]
-pub struct SearchResult {
-    pub mutation: Mutation,
-    /// `None` if no seed detected the mutation.
-    pub detection: Option<Detection>,
-}
+/// The error explains why the mutation was not caught.
+pub type SearchResult = Result<Detection, String>;
 
 #[derive(Debug)]
 pub struct Detection {
-    /// The seed that fails with the mutation and passes without it.
-    pub seed: u64,
+    /// The seed of the random run that caught the mutation, or `None` for a script.
+    pub seed: Option<u64>,
     pub violation: Violation,
 }
 
-/// Searches the seeds 1 to `max_seed` for each mutation, its hint first. Calls `on_result` after each mutation.
-pub fn search_all(
+#[derive(Debug, Clone, Copy)]
+pub struct SeedCounts {
+    /// One of this many random runs must catch a mutation that has no script.
+    pub search: u64,
+    /// A script must catch its mutation with each of this many seeds.
+    pub script: u64,
+}
+
+/// Returns the number of mutations that were caught. Calls `on_result` after each mutation.
+pub fn count_caught(
     mutations: &[Mutation],
-    hints: &SeedHints,
-    max_seed: u64,
+    seeds: SeedCounts,
     jobs: usize,
-    on_result: impl Fn(&SearchResult) + Sync,
-) -> Vec<SearchResult> {
-    let next = AtomicUsize::new(0);
-    let results = Mutex::new(BTreeMap::new());
-    let baseline = Mutex::new(BTreeMap::new());
-    let violation = |seed, mutation| run(seed, mutation, false).violation;
+    on_result: impl Fn(Mutation, &SearchResult) + Sync,
+) -> usize {
+    let (next, caught) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let baseline = vec![OnceLock::new(); seeds.search as usize];
     std::thread::scope(|scope| {
         for _ in 0..jobs.max(1) {
             scope.spawn(|| {
-                loop {
-                    let number = next.fetch_add(1, Ordering::Relaxed);
-                    let Some(&mutation) = mutations.get(number) else { return };
-                    let detection = find_seed(mutation, hints.seed(mutation), max_seed, &baseline, violation);
-                    let result = SearchResult { mutation, detection };
-                    on_result(&result);
-                    let Ok(mut results) = results.lock() else { return };
-                    results.insert(number, result);
+                while let Some(&mutation) = mutations.get(next.fetch_add(1, Ordering::Relaxed)) {
+                    let result = match mutation_scripts::script_for(mutation) {
+                        Some(script) => check_script(mutation, script, seeds.script),
+                        None => find_seed(mutation, &baseline, |seed, it| run(seed, it, false).violation),
+                    };
+                    on_result(mutation, &result);
+                    caught.fetch_add(usize::from(result.is_ok()), Ordering::Relaxed);
                 }
             });
         }
     });
-    results.into_inner().expect("no thread panics: runs catch").into_values().collect()
+    caught.into_inner()
 }
 
-/// Finds a seed that detects the mutation. `baseline` caches whether a seed passes without any mutation.
+fn check_script(mutation: Mutation, script: Script, seed_count: u64) -> SearchResult {
+    let check = |seed| {
+        let failure =
+            |text: &str, trace: &[String]| format!("with seed {seed}, {text}\n{}", trace.join("\n"));
+        let intact = mutation_scripts::run(script, seed, None);
+        if intact.violation.is_some() {
+            return Err(failure("the script fails without the bug", &intact.trace));
+        }
+        let mutated = mutation_scripts::run(script, seed, Some(mutation));
+        let violation = mutated.violation.filter(|it| it.check != INCOMPLETE);
+        violation.ok_or_else(|| failure("no check fails in the script", &mutated.trace))
+    };
+    let violation = check(0)?;
+    (1..seed_count).try_for_each(|seed| check(seed).map(drop))?;
+    Ok(Detection { seed: None, violation })
+}
+
+/// Tries each seed of `baseline`, which caches whether the seed passes without any mutation.
 fn find_seed(
     mutation: Mutation,
-    hint: Option<u64>,
-    max_seed: u64,
-    baseline: &Mutex<BTreeMap<u64, bool>>,
+    baseline: &[OnceLock<bool>],
     run: impl Fn(u64, Option<Mutation>) -> Option<Violation>,
-) -> Option<Detection> {
-    let first = hint.filter(|seed| (1..=max_seed).contains(seed));
-    let others = (1..=max_seed).filter(|seed| Some(*seed) != first);
-    first.into_iter().chain(others).find_map(|seed| {
+) -> SearchResult {
+    let detection = (0..).zip(baseline).find_map(|(seed, passes)| {
         let violation = run(seed, Some(mutation))?;
-        let cached = baseline.lock().ok()?.get(&seed).copied();
-        let passes = cached.unwrap_or_else(|| run(seed, None).is_none());
-        baseline.lock().ok()?.insert(seed, passes);
-        passes.then_some(Detection { seed, violation })
+        passes.get_or_init(|| run(seed, None).is_none()).then_some(Detection { seed: Some(seed), violation })
+    });
+    detection.ok_or_else(|| {
+        format!("none of {} seeds catches the bug; add a script to mutation_scripts.rs", baseline.len())
     })
 }
 
 #[cfg(test)]
 mod tests {
-    use std::cell::RefCell;
-
     use super::*;
 
-    /// Returns the detecting seed and the seeds tried. Seeds 3, 5 and 9 fail only with the mutation; 2 always fails.
-    fn search(hint: Option<u64>, max_seed: u64) -> (Option<u64>, Vec<u64>) {
-        let tried = RefCell::new(Vec::new());
+    #[test]
+    fn a_seed_counts_only_within_the_limit_and_if_it_passes_without_the_mutation() {
         let run = |seed, mutation: Option<Mutation>| {
-            tried.borrow_mut().extend(mutation.map(|_| seed));
-            let fails = seed == 2 || mutation.is_some() && [3, 5, 9].contains(&seed);
+            let fails = seed == 2 || mutation.is_some() && seed == 3;
             fails.then(|| Violation { check: "test", text: String::new() })
         };
-        let detection = find_seed(Mutation::SkipSync, hint, max_seed, &Mutex::default(), run);
-        (detection.map(|detection| detection.seed), tried.into_inner())
+        let search = |limit| find_seed(Mutation::SkipSync, &vec![OnceLock::new(); limit], run);
+        assert_eq!(search(4).unwrap().seed, Some(3));
+        assert!(search(3).is_err());
     }
 
     #[test]
-    fn a_hint_that_catches_is_the_only_seed_tried() {
-        assert_eq!(search(Some(5), 6), (Some(5), vec![5]));
-    }
-
-    #[test]
-    fn a_stale_or_missing_hint_falls_back_to_the_search() {
-        assert_eq!(search(Some(4), 6), (Some(3), vec![4, 1, 2, 3]));
-        assert_eq!(search(None, 6), (Some(3), vec![1, 2, 3]));
-    }
-
-    #[test]
-    fn a_hint_that_also_fails_without_the_mutation_is_rejected() {
-        assert_eq!(search(Some(2), 6), (Some(3), vec![2, 1, 3]));
-    }
-
-    #[test]
-    fn a_hint_beyond_the_limit_is_not_tried() {
-        assert_eq!(search(Some(9), 2), (None, vec![1, 2]));
+    fn a_script_counts_only_if_a_check_fails_with_the_mutation_alone_and_with_every_seed() {
+        fn fail_if(fails: bool) -> Option<()> {
+            assert!(!fails, "a simulated panic in a core");
+            Some(())
+        }
+        let catches = |script: Script| check_script(Mutation::SkipSync, script, 2).is_ok();
+        assert!(catches(|world| fail_if(world.mutator.mutation().is_some())));
+        assert!(!catches(|world| fail_if(world.mutator.mutation().is_some() && world.seed == 0)));
+        assert!(!catches(|_| fail_if(true)));
+        assert!(!catches(|world| world.mutator.mutation().is_none().then_some(())));
     }
 }

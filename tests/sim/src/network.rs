@@ -9,7 +9,10 @@ use super::rng::SimRng;
 
 #[derive(Debug)]
 pub struct Network {
-    rng: SimRng,
+    latency_rng: SimRng,
+    loss_rng: SimRng,
+    duplication_rng: SimRng,
+    spike_rng: SimRng,
     /// The pairs `(from, to)` for which all traffic in that direction is blocked.
     blocked: BTreeSet<(usize, usize)>,
     /// The pairs `(from, to)` for which only Raft messages are dropped.
@@ -25,9 +28,12 @@ pub struct Network {
 }
 
 impl Network {
-    pub fn new(rng: SimRng) -> Self {
+    pub fn new(seed: u64) -> Self {
         Self {
-            rng,
+            latency_rng: SimRng::new(seed, "network latency"),
+            loss_rng: SimRng::new(seed, "network loss"),
+            duplication_rng: SimRng::new(seed, "network duplication"),
+            spike_rng: SimRng::new(seed, "network spike"),
             blocked: BTreeSet::new(),
             raft_blocked: BTreeSet::new(),
             loss_per_mille: 0,
@@ -72,18 +78,22 @@ impl Network {
 
     pub fn should_drop(&mut self) -> bool {
         let chance = self.loss_per_mille;
-        self.rng.per_mille(chance)
+        chance > 0 && self.loss_rng.per_mille(chance)
     }
 
     pub fn should_duplicate(&mut self) -> bool {
         let chance = self.duplicates_per_mille;
-        self.rng.per_mille(chance)
+        chance > 0 && self.duplication_rng.per_mille(chance)
     }
 
     /// Returns a random one-way latency.
     pub fn latency(&mut self) -> Duration {
         let chance = self.spikes_per_mille;
-        if self.rng.per_mille(chance) { self.rng.millis(5..120) } else { self.rng.micros(80..400) }
+        if chance > 0 && self.spike_rng.per_mille(chance) {
+            self.spike_rng.millis(5..120)
+        } else {
+            self.latency_rng.micros(80..400)
+        }
     }
 
     /// Returns the arrival time of a message between two managers. Messages arrive in the order of sending.

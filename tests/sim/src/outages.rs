@@ -10,18 +10,17 @@ use swarm_agent_core::Exit;
 use swarm_model::TaskId;
 
 use super::checks::status::REPORT_LIMIT;
+use super::rng::SimRng;
 use super::runtime::Container;
 use super::world::{Repair, SimEvent, World};
 
-/// The share of faults that are accompanied by an outage.
-const OUTAGE_PER_MILLE: u64 = 40;
 /// The time from the loss of the quorum until no agent has a session.
 const SESSION_EXPIRY: Duration = Duration::from_secs(8);
 /// The time from a container's exit until all balancers skip it. This is below the restart delay without a manager.
 const BACKEND_DROP_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Outage {
+pub enum Outage {
     /// The follower sends Raft messages but receives none.
     DeafFollower(usize),
     /// No Raft message passes between the follower and the leader. Both reach the other managers.
@@ -33,31 +32,33 @@ enum Outage {
 }
 
 impl World {
-    /// Sometimes starts an outage that ends within a few seconds.
-    pub fn maybe_brief_outage(&mut self) {
-        if !self.outage_rng.per_mille(OUTAGE_PER_MILLE) {
-            return;
-        }
-        let Some(outage) = self.choose_outage() else { return };
-        self.start_outage(&outage);
+    /// Starts an outage that ends within a few seconds.
+    pub fn start_brief_outage(&mut self, rng: &mut SimRng) {
+        let Some(outage) = self.choose_outage(rng) else { return };
+        self.start_outage(rng, &outage);
         let longest = if matches!(outage, Outage::NoQuorum(_)) { 9_000 } else { 3_000 };
-        let duration = self.outage_rng.millis(longest / 3..longest);
+        let duration = rng.millis(longest / 3..longest);
         if matches!(outage, Outage::NoQuorum(_)) {
-            let after = self.outage_rng.millis(0..2_000);
-            self.crash_containers(after);
+            let after = rng.millis(0..2_000);
+            self.crash_containers(rng, after);
         }
         self.end_outage(&outage, duration);
     }
 
     /// Checks the overview before, during and after a long outage. The cluster must be at rest.
     pub fn run_long_outage(&mut self) {
+        self.check_long_outage(Self::choose_outage);
+    }
+
+    pub fn check_long_outage(&mut self, choose: fn(&Self, &mut SimRng) -> Option<Outage>) {
+        let rng = &mut self.rngs.get("long outage").fork();
         self.check_no_false_alarm();
-        let Some(outage) = self.choose_outage().filter(|_| self.violation.is_none()) else { return };
+        let Some(outage) = choose(self, rng).filter(|_| self.violation.is_none()) else { return };
         let before = self.containers_by_service();
-        let duration = REPORT_LIMIT + self.outage_rng.millis(2_000..30_000);
-        self.start_outage(&outage);
+        let duration = REPORT_LIMIT + rng.millis(2_000..30_000);
+        self.start_outage(rng, &outage);
         if matches!(outage, Outage::NoQuorum(_)) {
-            self.crash_containers_without_quorum();
+            self.crash_containers_without_quorum(rng);
         }
         self.check_shortages_reported(&before, duration);
         self.log("the outage ends");
@@ -69,7 +70,7 @@ impl World {
     }
 
     /// Chooses a random outage. Returns `None` if neither the drawn kind nor a later kind is possible.
-    fn choose_outage(&mut self) -> Option<Outage> {
+    fn choose_outage(&self, rng: &mut SimRng) -> Option<Outage> {
         let hosts = || 0..self.hosts.len();
         let managers: Vec<usize> = hosts().filter(|it| self.managers[*it].is_member).collect();
         // A manager with a damaged disk would not start again.
@@ -80,18 +81,18 @@ impl World {
             hosts().filter(|it| self.hosts[*it].agent.is_some()).filter(can_restart).collect();
         let leader = self.leader().filter(|_| managers.len() >= 3);
         let followers: Vec<usize> = managers.iter().copied().filter(|it| Some(*it) != leader).collect();
-        let pair = self.outage_rng.pick(&followers).copied().zip(leader);
+        let pair = rng.pick(&followers).copied().zip(leader);
         let outages = [
             pair.map(|(follower, _)| Outage::DeafFollower(follower)),
             pair.map(|(follower, leader)| Outage::FollowerWithoutLeader { follower, leader }),
-            self.outage_rng.pick(&running).copied().map(Outage::KilledNode),
+            rng.pick(&running).copied().map(Outage::KilledNode),
             (majority.len() * 2 >= managers.len()).then_some(Outage::NoQuorum(majority)),
         ];
-        let first = self.outage_rng.below(outages.len());
+        let first = rng.below(outages.len());
         outages.into_iter().skip(first).flatten().next()
     }
 
-    fn start_outage(&mut self, outage: &Outage) {
+    fn start_outage(&mut self, rng: &mut SimRng, outage: &Outage) {
         self.log(&format!("an outage begins: {outage:?}"));
         match *outage {
             Outage::DeafFollower(follower) => {
@@ -105,7 +106,7 @@ impl World {
                 self.kill_agent(host);
                 self.crash_manager(host);
                 let lost = Exit::Lost { reason: "its shim was killed".to_owned() };
-                let exit = if self.outage_rng.coin_flip() { sigkill_exit() } else { lost };
+                let exit = if rng.coin_flip() { sigkill_exit() } else { lost };
                 let tasks: Vec<TaskId> = self.hosts[host].runtime.running().map(task_of).collect();
                 for task in tasks {
                     self.exit_container(host, self.hosts[host].boot, task, exit.clone());
@@ -135,11 +136,11 @@ impl World {
     }
 
     /// Crashes one container on each host. Returns the hosts and tasks.
-    fn crash_containers(&mut self, after: Duration) -> Vec<(usize, TaskId)> {
+    fn crash_containers(&mut self, rng: &mut SimRng, after: Duration) -> Vec<(usize, TaskId)> {
         let mut crashed = Vec::new();
         for host in 0..self.hosts.len() {
             let tasks: Vec<TaskId> = self.hosts[host].runtime.running().map(task_of).collect();
-            let Some(task) = self.outage_rng.pick(&tasks).copied() else { continue };
+            let Some(task) = rng.pick(&tasks).copied() else { continue };
             let boot = self.hosts[host].boot;
             self.schedule(after, SimEvent::ContainerExits { host, boot, task, exit: sigkill_exit() });
             crashed.push((host, task));
@@ -148,9 +149,9 @@ impl World {
     }
 
     /// Checks that the nodes skip the crashed containers and then restart them.
-    fn crash_containers_without_quorum(&mut self) {
+    fn crash_containers_without_quorum(&mut self, rng: &mut SimRng) {
         self.run_for(SESSION_EXPIRY);
-        let crashed = self.crash_containers(Duration::ZERO);
+        let crashed = self.crash_containers(rng, Duration::ZERO);
         self.run_for(BACKEND_DROP_TIMEOUT);
         if let Some(text) = self.dead_backend() {
             return self.fail_check("without quorum", text);

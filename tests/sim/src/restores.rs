@@ -12,7 +12,6 @@ use swarm_manager_core::interface::{Event, RequestId};
 use swarm_model::{Principal, ServiceId};
 
 use crate::manager::Manager;
-use crate::rng::{RngStream, SimRng};
 use crate::scenario::Scenario;
 use crate::specs;
 use crate::world::{SimEvent, World};
@@ -59,7 +58,7 @@ impl RestoreCase {
             max_skew_micros: 0,
             node_loss: None,
             restores: true,
-            ..Scenario::new(&mut SimRng::new(self.seed, RngStream::Scenario))
+            ..Scenario::new(self.seed)
         };
         let mut world = World::with_scenario(self.seed, scenario, None, false);
         world.init_cluster();
@@ -87,7 +86,10 @@ impl RestoreCase {
         let third = (0..3).rfind(|it| ![leader, target].contains(it)).expect("three managers");
         match self.interim_event {
             InterimEvent::Nothing => {}
-            InterimEvent::LeaderChange => world.crash_leader(),
+            InterimEvent::LeaderChange => {
+                let mut rng = world.rngs.get("restores").fork();
+                world.crash_leader(&mut rng);
+            }
             InterimEvent::ThirdIsDown => world.crash_manager(third),
         }
         let mut names: Vec<String> =
@@ -141,7 +143,7 @@ impl World {
         manager.disk = std::mem::take(&mut snapshot.disk);
         if !with_memory {
             manager.is_restored = true;
-            let boot = self.fault_rng.millis(5..2_000);
+            let boot = self.rngs.get("restores").millis(5..2_000);
             return self.schedule(boot, SimEvent::StartManager { manager: index });
         }
         let life = manager.incarnation;

@@ -1,48 +1,58 @@
-//! The source of all randomness. Each purpose has its own stream, so a new use of one stream does not affect others.
+//! The source of all randomness. A stream depends only on the seed and its name, so a new stream changes no other.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha12Rng;
 
-/// The random streams of a seed. Never renumber them, because every seed would then produce a different run.
-#[derive(Debug, Clone, Copy)]
-pub enum RngStream {
-    Scenario = 1,
-    Network = 2,
-    Disk = 3,
-    Faults = 4,
-    Operator = 5,
-    Runtime = 6,
-    Cores = 7,
-    Mutation = 8,
-    Damage = 9,
-    Maintenance = 10,
-    Leases = 11,
-    Networks = 12,
-    Stacks = 13,
-    HostFaults = 14,
-    Drills = 15,
-    Outages = 16,
-    Script = 17,
-    Workload = 18,
-    Memory = 19,
+/// The streams of a run, each created at its first use.
+#[derive(Debug)]
+pub struct RngStreams {
+    seed: u64,
+    streams: BTreeMap<&'static str, SimRng>,
 }
 
-#[derive(Debug)]
-pub struct SimRng(ChaCha12Rng);
+impl RngStreams {
+    pub fn new(seed: u64) -> Self {
+        Self { seed, streams: BTreeMap::new() }
+    }
+
+    pub fn get(&mut self, name: &'static str) -> &mut SimRng {
+        self.streams.entry(name).or_insert_with(|| SimRng::new(self.seed, name))
+    }
+}
+
+#[derive(Debug, Clone)]
+pub struct SimRng {
+    key: u64,
+    numbers: ChaCha12Rng,
+}
 
 impl SimRng {
-    pub fn new(seed: u64, stream: RngStream) -> Self {
-        let mut generator = ChaCha12Rng::seed_from_u64(seed);
-        generator.set_stream(stream as u64);
-        Self(generator)
+    pub fn new(seed: u64, name: &str) -> Self {
+        // This is FNV-1a. The standard library's hash may change between Rust releases.
+        let bytes = seed.to_le_bytes().into_iter().chain(name.bytes());
+        let key = bytes.fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
+            (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
+        });
+        Self { key, numbers: ChaCha12Rng::seed_from_u64(key) }
+    }
+
+    /// Returns a stream that neither changes nor depends on the draws from this stream.
+    pub fn substream(&self, name: &str) -> Self {
+        Self::new(self.key, name)
+    }
+
+    /// Returns a new stream at each call, for one draw from this stream.
+    pub fn fork(&mut self) -> Self {
+        Self::new(self.numbers.next_u64(), "")
     }
 
     /// Returns a number in `range`, which must not be empty.
     pub fn in_range(&mut self, range: Range<u64>) -> u64 {
-        range.start + self.0.next_u64() % (range.end - range.start)
+        range.start + self.numbers.next_u64() % (range.end - range.start)
     }
 
     /// Returns a number below `bound`, which must not be 0.
@@ -70,15 +80,16 @@ impl SimRng {
         (!items.is_empty()).then(|| &items[self.below(items.len())])
     }
 
-    /// Returns an index with a chance that is proportional to its weight, or `None` if all weights are zero.
-    pub fn weighted(&mut self, weights: &[u64]) -> Option<usize> {
-        let mut rest = self.in_range(0..weights.iter().sum::<u64>().max(1));
-        weights.iter().position(|weight| rest.checked_sub(*weight).map(|it| rest = it).is_none())
+    /// Returns a delay with a nearly exponential distribution. Floating-point logarithms would differ between platforms.
+    pub fn delay_with_mean(&mut self, mean: Duration) -> Duration {
+        let step = mean * 2 / 31;
+        let steps = std::iter::repeat_with(|| self.below(16)).take_while(|it| *it != 0).count();
+        step * steps as u32 + self.micros(0..step.as_micros() as u64)
     }
 
     pub fn seed(&mut self) -> [u8; 32] {
         let mut seed = [0; 32];
-        self.0.fill_bytes(&mut seed);
+        self.numbers.fill_bytes(&mut seed);
         seed
     }
 }

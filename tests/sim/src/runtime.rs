@@ -68,6 +68,8 @@ pub enum Deferred {
 #[derive(Debug)]
 pub struct FakeRuntime {
     rng: SimRng,
+    kernel_rng: SimRng,
+    pull_rng: SimRng,
     node: NodeRecord,
     records: BTreeMap<TaskId, TaskRecord>,
     pub containers: BTreeMap<TaskId, Container>,
@@ -105,6 +107,8 @@ pub struct FakeRuntime {
 impl FakeRuntime {
     pub fn new(rng: SimRng) -> Self {
         Self {
+            kernel_rng: rng.substream("kernel"),
+            pull_rng: rng.substream("pulls"),
             rng,
             node: NodeRecord::default(),
             records: BTreeMap::new(),
@@ -272,7 +276,7 @@ impl FakeRuntime {
 
     fn kernel_result(&mut self) -> Result<(), String> {
         let chance = self.network_failures;
-        if self.rng.per_mille(chance) { Err("the kernel refused".to_owned()) } else { Ok(()) }
+        if self.kernel_rng.per_mille(chance) { Err("the kernel refused".to_owned()) } else { Ok(()) }
     }
 
     fn prepare(&mut self, assignment: &Assignment) -> Result<Option<Check>, PrepareFailure> {
@@ -356,7 +360,7 @@ impl FakeRuntime {
     /// Failures per task are limited, because the retry delay doubles and the cluster must converge before a timeout.
     fn should_fail_pull(&mut self, task: TaskId) -> bool {
         let failed = self.failed_pulls.entry(task).or_default();
-        let fails = *failed < MAX_FAILED_PULLS && self.rng.coin_flip();
+        let fails = *failed < MAX_FAILED_PULLS && self.pull_rng.coin_flip();
         *failed += u32::from(fails);
         fails
     }

@@ -36,8 +36,8 @@ pub struct Scenario {
     pub sweep_interval: Duration,
     /// How long nodes may be unresponsive. `None` uses the defaults of a new cluster.
     pub node_loss: Option<NodeLossTimeouts>,
-    /// The share of faults that are accompanied by damage to a disk.
-    pub damage_per_mille: u64,
+    /// How often a disk is damaged, per thousand other faults.
+    pub damage_per_mille: u32,
     /// Whether daemons restart, hosts reboot and nodes leave with a shutdown notice.
     pub maintenance: bool,
     /// Whether services keep data on storage that all hosts share, and hosts are isolated for long.
@@ -48,8 +48,6 @@ pub struct Scenario {
     pub wrong_clocks: bool,
     /// Whether managers are restored from snapshots of their hosts. Only the scenarios in `restores.rs` set it.
     pub restores: bool,
-    /// The weight of each kind of fault in `faults.rs`.
-    pub fault_weights: [u64; 24],
 }
 
 impl Scenario {
@@ -58,33 +56,40 @@ impl Scenario {
         Self { sweep_interval: Duration::from_secs(60), ..Self::default() }
     }
 
-    pub fn new(rng: &mut SimRng) -> Self {
-        let managers = [1, 3, 3, 3, 5][rng.below(5)];
-        let small_log =
-            LogRetention { entries_per_checkpoint: rng.in_range(8..60), retained_entries: rng.below(12) };
+    pub fn new(seed: u64) -> Self {
+        let streams = SimRng::new(seed, "scenario");
+        let rng = |name| streams.substream(name);
+        let managers = [1, 3, 3, 3, 5][rng("managers").below(5)];
+        let small_log = LogRetention {
+            entries_per_checkpoint: rng("checkpoints").in_range(8..60),
+            retained_entries: rng("retained entries").below(12),
+        };
         let scenario = Self {
             managers,
-            workers: 1 + rng.below(4),
-            fault_duration: rng.millis(4_000..14_000),
-            fault_interval: rng.millis(60..900),
-            operator_interval: rng.millis(15..250),
-            max_skew_micros: [0, 20_000, 400_000][rng.below(3)],
-            max_drift_ppm: [0, 50, 200][rng.below(3)],
-            slow_syncs: [0, 0, 5][rng.below(3)],
-            loss: [0, 0, 10, 50][rng.below(4)],
-            duplication: [0, 20][rng.below(2)],
-            spikes: [0, 5, 60][rng.below(3)],
-            network_failures: [0, 100][rng.below(2)],
-            log: if rng.per_mille(700) { small_log } else { LogRetention::default() },
-            sweep_interval: Duration::from_secs(if rng.per_mille(800) { 24 * 3600 } else { 60 }),
-            damage_per_mille: [0, 0, 0, 200][rng.below(4)],
-            node_loss: rng.per_mille(300).then_some(SHORT_NODE_LOSS),
-            maintenance: rng.per_mille(400),
-            shared_storage: rng.per_mille(100),
-            host_faults: rng.per_mille(250),
-            wrong_clocks: rng.per_mille(150),
+            workers: 1 + rng("workers").below(4),
+            fault_duration: rng("fault duration").millis(4_000..14_000),
+            fault_interval: rng("fault interval").millis(60..900),
+            operator_interval: rng("operator interval").millis(15..250),
+            max_skew_micros: [0, 20_000, 400_000][rng("max skew micros").below(3)],
+            max_drift_ppm: [0, 50, 200][rng("max drift ppm").below(3)],
+            slow_syncs: [0, 0, 5][rng("slow syncs").below(3)],
+            loss: [0, 0, 10, 50][rng("loss").below(4)],
+            duplication: [0, 20][rng("duplication").below(2)],
+            spikes: [0, 5, 60][rng("spikes").below(3)],
+            network_failures: [0, 100][rng("network failures").below(2)],
+            log: if rng("log").per_mille(700) { small_log } else { LogRetention::default() },
+            sweep_interval: Duration::from_secs(if rng("sweep interval").per_mille(800) {
+                24 * 3600
+            } else {
+                60
+            }),
+            damage_per_mille: [0, 0, 0, 200][rng("damage per mille").below(4)],
+            node_loss: rng("node loss").per_mille(300).then_some(SHORT_NODE_LOSS),
+            maintenance: rng("maintenance").per_mille(400),
+            shared_storage: rng("shared storage").per_mille(100),
+            host_faults: rng("host faults").per_mille(250),
+            wrong_clocks: rng("wrong clocks").per_mille(150),
             restores: false,
-            fault_weights: std::array::from_fn(|_| [0, 1, 1, 3][rng.below(4)]),
         };
         if scenario.shared_storage {
             // Services must live longer than it takes for the leases of a lost host to expire.
@@ -100,7 +105,7 @@ impl Scenario {
         // The run must be long enough for a planned restart to exceed the agent timeout. Half of these runs have few
         // other faults, so that hosts stay healthy and the leader stays the same.
         let fault_duration = scenario.fault_duration + Duration::from_secs(15);
-        let fault_interval = scenario.fault_interval * [1, 20][rng.below(2)];
+        let fault_interval = scenario.fault_interval * [1, 20][rng("calm maintenance").below(2)];
         let node_loss = Some(NodeLossTimeouts { agent: Duration::from_secs(12), ..SHORT_NODE_LOSS });
         Self { fault_duration, node_loss, fault_interval, ..scenario }
     }

@@ -20,7 +20,7 @@ use swarm_model::{Node, NodeState, Principal, Timestamp};
 use crate::disk::Disk;
 use crate::host::Host;
 use crate::manager::Manager;
-use crate::rng::{RngStream, SimRng};
+use crate::rng::SimRng;
 use crate::scenario::Scenario;
 use crate::world::{SimEvent, World};
 
@@ -46,7 +46,7 @@ pub struct TestWorld {
 impl TestWorld {
     fn new(seed: u64) -> Self {
         let sim = World::with_scenario(seed, Scenario::scripted(), None, false);
-        let rng = SimRng::new(seed, RngStream::Script);
+        let rng = SimRng::new(seed, "script");
         Self { sim, agents: Vec::new(), caller: Principal::Manager, partitioned: None, rng }
     }
 

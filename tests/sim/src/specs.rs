@@ -119,7 +119,7 @@ pub fn random_spec(rng: &mut SimRng, number: u32) -> ServiceSpec {
         let name = if rng.per_mille(300) { "shared".to_owned() } else { format!("data-{number}") };
         spec.task.container.mounts = vec![mount(MountKind::volume(name), "/data")];
     }
-    let networks = match number % 5 {
+    let networks = match rng.below(5) {
         0 => &NETWORKS[..],
         1 | 2 => &NETWORKS[..1],
         _ => &[],
@@ -127,7 +127,7 @@ pub fn random_spec(rng: &mut SimRng, number: u32) -> ServiceSpec {
     spec.task.container.networks = networks.iter().map(|name| ((*name).to_owned(), [].into())).collect();
     spec.update = random_update_policy(rng);
     spec.task.restart.delay = Duration::from_millis([0, 50, 100][rng.below(3)]);
-    spec.task.restart.in_place = number % 4 == 1 || number % 8 == 2;
+    spec.task.restart.in_place = rng.per_mille(375);
     if steady {
         spec.task.container.args = good_behaviour(rng).arguments();
     } else {
@@ -140,13 +140,14 @@ pub fn random_spec(rng: &mut SimRng, number: u32) -> ServiceSpec {
 }
 
 /// Makes some services global, some jobs, and some dependent on the `earlier` service.
-pub fn vary_mode(spec: &mut ServiceSpec, number: u32, earlier: Option<&str>) {
-    let is_job = !is_steady(spec) && number % 3 == 1;
-    spec.mode = match number % 7 {
+pub fn vary_mode(rng: &mut SimRng, spec: &mut ServiceSpec, earlier: Option<&str>) {
+    let is_job = !is_steady(spec) && rng.per_mille(333);
+    spec.mode = match rng.below(7) {
         3 => ServiceMode::Global,
-        1 | 5 if is_job => {
-            ServiceMode::ReplicatedJob { completions: 1 + number % 4, max_concurrent: number % 3 }
-        }
+        1 | 5 if is_job => ServiceMode::ReplicatedJob {
+            completions: 1 + rng.below(4) as u32,
+            max_concurrent: rng.below(3) as u32,
+        },
         6 if is_job => ServiceMode::GlobalJob,
         _ => spec.mode,
     };
@@ -155,7 +156,7 @@ pub fn vary_mode(spec: &mut ServiceSpec, number: u32, earlier: Option<&str>) {
     }
     if spec.mode.is_job() {
         spec.task.restart.condition = RestartCondition::OnFailure;
-        if number.is_multiple_of(2) {
+        if rng.coin_flip() {
             spec.task.container.args =
                 Behaviour::Exits { code: 0, after: Duration::from_millis(500) }.arguments();
         } else {
@@ -163,15 +164,11 @@ pub fn vary_mode(spec: &mut ServiceSpec, number: u32, earlier: Option<&str>) {
             spec.schedule = Some(Schedule { cron, time_zone: String::new(), overlap: OverlapPolicy::Queue });
         }
     }
-    if let Some(earlier) = earlier.filter(|_| number.is_multiple_of(3)) {
-        let condition = if number.is_multiple_of(2) {
-            DependencyCondition::Started
-        } else {
-            DependencyCondition::Healthy
-        };
+    if let Some(earlier) = earlier.filter(|_| rng.per_mille(333)) {
+        let condition =
+            if rng.coin_flip() { DependencyCondition::Started } else { DependencyCondition::Healthy };
         // The dependency may be removed permanently, so it is optional for a well-behaved service.
-        let dependency =
-            Dependency { condition, restart: number.is_multiple_of(4), required: !is_steady(spec) };
+        let dependency = Dependency { condition, restart: rng.per_mille(250), required: !is_steady(spec) };
         spec.depends_on.insert(earlier.to_owned(), dependency);
     }
 }

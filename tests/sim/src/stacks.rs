@@ -8,6 +8,7 @@ use swarm_model::{
     ServiceSpec, Stack, StackState, TrafficPolicy,
 };
 
+use super::rng::SimRng;
 use super::runtime::Behaviour;
 use super::specs;
 use super::world::World;
@@ -24,12 +25,9 @@ pub fn generation_of(spec: &ServiceSpec) -> Option<&str> {
 }
 
 impl World {
-    pub fn change_stack(&mut self) {
-        if !self.stack_rng.per_mille(60) {
-            return;
-        }
+    pub fn change_stack(&mut self, rng: &mut SimRng) {
         let (name, version) = (STACK_NAME.to_owned(), None);
-        match self.stack_rng.below(8) {
+        match rng.below(8) {
             0 => self.send_command(RemoveStack { name, remove_volumes: None }),
             1 => {
                 let revisions: Vec<u64> = self
@@ -38,28 +36,28 @@ impl World {
                     .get(STACK_NAME)
                     .map(|it| it.revisions.keys().copied().collect())
                     .unwrap_or_default();
-                let to_revision = self.stack_rng.pick(&revisions).copied();
+                let to_revision = rng.pick(&revisions).copied();
                 let rollback =
                     RollbackStack { name, to_revision, version, dry_run: false, keep_failed: false };
                 self.send_command(rollback);
             }
             _ => {
-                let has_broken = self.stack_rng.per_mille(300);
-                let deploy = self.random_deployment(has_broken);
+                let has_broken = rng.per_mille(300);
+                let deploy = Self::random_deployment(rng, has_broken);
                 self.send_command(deploy);
             }
         }
     }
 
-    fn random_deployment(&mut self, has_broken: bool) -> DeployStack {
-        let generation = self.stack_rng.in_range(0..1_000).to_string();
+    fn random_deployment(rng: &mut SimRng, has_broken: bool) -> DeployStack {
+        let generation = rng.in_range(0..1_000).to_string();
         let mut ports = [9_001, 9_002];
-        if self.stack_rng.coin_flip() {
+        if rng.coin_flip() {
             ports.reverse();
         }
         let mut services = Vec::new();
         for (name, published) in ["steady-shop-web", "steady-shop-api"].into_iter().zip(ports) {
-            let mut spec = specs::plain_spec(name, 1 + self.stack_rng.in_range(0..3) as u32);
+            let mut spec = specs::plain_spec(name, 1 + rng.in_range(0..3) as u32);
             let (protocol, mode, traffic) = (Protocol::Tcp, PortMode::Ingress, TrafficPolicy::Cluster);
             spec.ports = vec![PortSpec {
                 protocol,
@@ -118,7 +116,7 @@ impl World {
     /// Deploys a working version of the stack, if the stack exists.
     pub fn deploy_final_stack(&mut self, limit: Duration) {
         if self.committed.stacks.get(STACK_NAME).is_some_and(|stack| stack.current_revision().is_some()) {
-            let request = Request::command(self.random_deployment(false));
+            let request = Request::command(Self::random_deployment(self.rngs.get("final stack"), false));
             if let Some(Err(error)) = self.request_with_retry(limit, &request) {
                 self.fail_check("stacks", format!("what can run is refused: {error:?}"));
             }

@@ -168,7 +168,7 @@ impl World {
         self.hosts[other].runtime.volumes.extend(content.map(|content| (volume.clone(), content)));
         self.finish_transfer(other, key, Ok(()));
         // The receiver has the volume, even if the confirmation does not reach the sender.
-        let is_confirmed = !self.fault_rng.per_mille(100);
+        let is_confirmed = !self.rngs.get("move confirmations").per_mille(100);
         let result = if is_confirmed { Ok(()) } else { Err(transient_failure("connection reset")) };
         self.finish_transfer(host, key, result);
     }
@@ -189,19 +189,20 @@ impl World {
         let ends = [volume.owner.node, volume.moving.as_ref().map(|moving| moving.to)];
         let host = |node: Option<NodeId>| self.hosts.iter().position(|host| Some(host.node) == node);
         let hosts: Vec<usize> = ends.into_iter().filter_map(host).collect();
-        let Some(host) = self.fault_rng.pick(&hosts).copied() else { return };
-        match self.fault_rng.below(10) {
+        let rng = &mut self.rngs.get("move faults").fork();
+        let Some(host) = rng.pick(&hosts).copied() else { return };
+        match rng.below(10) {
             0..=1 => {
                 self.kill_agent(host);
-                let after = self.fault_rng.millis(5..2_000);
+                let after = rng.millis(5..2_000);
                 self.schedule(after, SimEvent::StartAgent { host });
             }
             2 if self.hosts[host].is_powered_on && !self.hosts[host].is_removed => {
                 self.power_off(host);
-                let (after, boot) = (self.fault_rng.millis(5..60_000), self.hosts[host].boot);
+                let (after, boot) = (rng.millis(5..60_000), self.hosts[host].boot);
                 self.schedule(after, SimEvent::SwitchOn { host, boot });
             }
-            3..=4 => self.crash_leader(),
+            3..=4 => self.crash_leader(rng),
             _ => {}
         }
     }

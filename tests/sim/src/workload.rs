@@ -7,6 +7,7 @@ pub mod commands;
 mod endings;
 mod fields;
 mod replacements;
+pub mod scripts;
 mod settings;
 mod sites;
 mod visitors;
@@ -19,15 +20,21 @@ use swarm_manager_core::api::{AnyCommand, AnyResponse, ApiError, Request, SetPro
 use swarm_manager_core::interface::RequestId;
 use swarm_model::{Actor, OperatorId, OperatorRole, Principal, STATE_FORMAT, ServiceId, Timestamp};
 
-use self::commands::{COMMANDS, Source};
+use self::commands::{COMMANDS, Generate, Source};
 use self::replacements::Replacement;
 pub use self::sites::PREVIEW;
 use self::sites::{Draw, SITES, scope_of};
 use crate::Mutation;
-use crate::rng::{RngStream, SimRng};
+use crate::rng::SimRng;
 use crate::world::{SimEvent, World};
 
 const TICK: Duration = Duration::from_millis(100);
+/// The mean number of a feature's commands in a run, for each unit of its weight.
+const COMMANDS_PER_WEIGHT: u32 = 2;
+/// The state format of the first release.
+const OLDEST_FORMAT: u32 = 13;
+/// The state format that introduced holds, backups in stack revisions and the prompt removal of previews.
+const FORMAT_WITH_FIXES: u32 = 15;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Feature {
@@ -48,12 +55,14 @@ pub enum Feature {
     Certificates,
     Containers,
     Verification,
+    PlacementGroups,
 }
 
 #[derive(Debug)]
 pub struct Workload {
-    rng: SimRng,
-    weights: [u64; Feature::Verification as usize + 1],
+    seed: u64,
+    /// The weights that replace the drawn ones.
+    fixed_weights: BTreeMap<Feature, u32>,
     is_active: bool,
     ticks: u64,
     /// The state format of the hosts that are not in `upgraded_hosts`.
@@ -79,14 +88,9 @@ pub struct Workload {
 
 impl Workload {
     pub fn new(seed: u64) -> Self {
-        let mut rng = SimRng::new(seed, RngStream::Workload);
         Self {
-            weights: std::array::from_fn(|feature| match feature == Feature::Verification as usize {
-                // A verification's steps must arrive in order, so one seed in ten sends many of them.
-                true => 12 * u64::from(seed % 10 == 6),
-                false => [0, 0, 1, 2, 6][rng.below(5)],
-            }),
-            rng,
+            seed,
+            fixed_weights: BTreeMap::new(),
             is_active: false,
             ticks: 0,
             old_format: STATE_FORMAT,
@@ -105,8 +109,13 @@ impl Workload {
         }
     }
 
+    fn weight(&self, feature: Feature) -> u32 {
+        let draw = || [0, 0, 1, 2, 6][SimRng::new(self.seed, &format!("weight of {feature:?}")).below(5)];
+        self.fixed_weights.get(&feature).copied().unwrap_or_else(draw)
+    }
+
     fn has(&self, feature: Feature) -> bool {
-        self.weights[feature as usize] > 0
+        self.weight(feature) > 0
     }
 
     pub fn format_of(&self, host: usize) -> u32 {
@@ -130,23 +139,26 @@ impl World {
         matches!(self.mutator.mutation(), Some(BlockPreviewName | RollBackWithoutBackups | WakeDuringRestore))
     }
 
-    /// Whether the check for `mutation`, which needs the newest state format, applies.
+    /// Whether the check for `mutation`, which needs [`FORMAT_WITH_FIXES`], applies.
     fn expects_fix(&self, mutation: Mutation) -> bool {
-        self.committed.format() == STATE_FORMAT || self.mutator.is_active(mutation)
+        self.committed.format() >= FORMAT_WITH_FIXES || self.mutator.is_active(mutation)
     }
 
     /// Sometimes turns the new cluster into one of an earlier release.
     pub fn choose_state_format(&mut self) {
-        let drawn = [13, 14, STATE_FORMAT][self.workload.rng.below(12).min(2)];
-        self.workload.old_format = if self.has_format_mutation() { 14 } else { drawn };
+        let drawn = OLDEST_FORMAT + self.rngs.get("state format").below(12) as u32;
+        self.set_state_format(drawn.min(STATE_FORMAT));
+    }
+
+    fn set_state_format(&mut self, format: u32) {
+        self.workload.old_format = if self.has_format_mutation() { 14 } else { format };
         if self.workload.old_format < STATE_FORMAT {
             self.downgrade_cluster();
         }
     }
 
-    /// Deploys the sites, and lets them start before the faults do.
-    pub fn start_workload(&mut self) {
-        self.log(&format!("feature weights: {:?}", self.workload.weights));
+    /// Starts the proxies and visitors, and creates the sites' tokens.
+    fn prepare_sites(&mut self) {
         self.workload.is_active = true;
         // The operator's services use host port 443.
         self.submit(SetProxy {
@@ -156,28 +168,52 @@ impl World {
             constraints: None,
         });
         if self.workload.old_format < 14 {
-            self.workload.weights[Feature::Scopes as usize] = 0;
+            self.workload.fixed_weights.insert(Feature::Scopes, 0);
         }
         for site in SITES {
             if self.workload.has(Feature::Scopes) && !self.mutator.is_active(Mutation::TakeLongerName) {
                 self.require(settings::site_token(site));
             }
-            if let Some(deploy) =
-                self.draw(site).deploy().filter(|_| site == SITES[0] || self.workload.rng.coin_flip())
-            {
+        }
+        self.schedule(TICK, SimEvent::WorkloadTick);
+    }
+
+    /// Deploys the sites, and lets them start before the faults do.
+    pub fn start_workload(&mut self) {
+        self.prepare_sites();
+        for site in SITES {
+            let is_deployed = site == SITES[0] || self.rngs.get("first sites").coin_flip();
+            if let Some(deploy) = self.draw(site).deploy().filter(|_| is_deployed) {
                 self.send_command(deploy);
             }
         }
-        self.schedule(TICK, SimEvent::WorkloadTick);
         self.run_for(Duration::from_secs(2));
     }
 
+    /// Starts a generator for each command. Long runs get about as many commands as short ones.
+    pub fn start_commands(&mut self) {
+        for (name, source) in COMMANDS {
+            let Source::Drawn(feature, generate) = *source else { continue };
+            // The commands of a feature share its weight.
+            let shares = COMMANDS.iter().filter(|(_, it)| it.feature() == Some(feature)).count() as u32;
+            let count = self.workload.weight(feature) * COMMANDS_PER_WEIGHT;
+            self.start_generator(name, count, self.scenario.fault_duration * shares, move |world, rng| {
+                world.send_random_command(rng, name, feature, generate);
+            });
+        }
+    }
+
     fn draw(&mut self, site: &'static str) -> Draw<'_> {
-        Draw { state: &self.committed, workload: &mut self.workload, site, reaches_out: false }
+        let rng = self.rngs.get("first and last commands").fork();
+        self.draw_from(rng, site)
+    }
+
+    fn draw_from(&mut self, rng: SimRng, site: &'static str) -> Draw<'_> {
+        Draw { rng, state: &self.committed, workload: &mut self.workload, site, reaches_out: false }
     }
 
     /// Sends a command until it has a definite result.
-    fn submit(&mut self, command: impl Into<AnyCommand>) -> Option<Result<AnyResponse, ApiError>> {
+    pub fn submit(&mut self, command: impl Into<AnyCommand>) -> Option<Result<AnyResponse, ApiError>> {
         self.request_with_retry(Duration::from_secs(20), &Request::Command(command.into()))
     }
 
@@ -202,11 +238,7 @@ impl World {
         if !self.faults_enabled {
             return;
         }
-        // Long runs get about as many commands as short ones.
-        if self.workload.rng.per_mille(5_000 / self.scenario.fault_duration.as_secs()) {
-            self.send_random_command();
-        }
-        let host = self.workload.rng.below(self.hosts.len() * 4);
+        let host = self.rngs.get("upgrades").below(self.hosts.len() * 4);
         if host < self.hosts.len()
             && self.workload.format_of(host) < STATE_FORMAT
             && !self.has_format_mutation()
@@ -215,30 +247,18 @@ impl World {
             self.kill_agent(host);
             self.start_agent(host);
         }
-        if self.workload.backup.is_none() && self.workload.rng.per_mille(40) {
+        if self.workload.backup.is_none() && self.rngs.get("state backups").per_mille(40) {
             self.back_up_state();
         }
     }
 
-    fn send_random_command(&mut self) {
-        let weights = self.workload.weights;
-        let features = || COMMANDS.iter().filter_map(|(_, source)| source.feature());
-        // The commands of a feature share its weight.
-        let weight = |feature: Feature| {
-            weights[feature as usize] * 1_000 / features().filter(|it| *it == feature).count() as u64
-        };
-        let weights: Vec<u64> =
-            COMMANDS.iter().map(|(_, source)| source.feature().map_or(0, weight)).collect();
-        let Some((name, Source::Drawn(feature, generate))) =
-            self.workload.rng.weighted(&weights).map(|it| &COMMANDS[it])
-        else {
-            return;
-        };
-        let [site, account] = [(); 2].map(|()| SITES[self.workload.rng.below(SITES.len())]);
-        let is_scoped = self.workload.has(Feature::Scopes) && self.workload.rng.per_mille(400);
-        let account = if self.workload.rng.coin_flip() { site } else { account };
-        let reaches_out = is_scoped && *name == "DeployStack" && self.workload.rng.coin_flip();
-        let Some(command) = generate(&mut Draw { reaches_out, ..self.draw(site) }) else { return };
+    fn send_random_command(&mut self, rng: &mut SimRng, name: &str, feature: Feature, generate: Generate) {
+        let [site, account] = [(); 2].map(|()| SITES[rng.below(SITES.len())]);
+        let is_scoped = self.workload.has(Feature::Scopes) && rng.per_mille(400);
+        let account = if rng.coin_flip() { site } else { account };
+        let reaches_out = is_scoped && name == "DeployStack" && rng.coin_flip();
+        let mut draw = Draw { reaches_out, ..self.draw_from(rng.substream("fields"), site) };
+        let Some(command) = generate(&mut draw) else { return };
         if self.start_replacement(site, &command) {
             return;
         }

@@ -10,13 +10,14 @@ use swarm_manager_core::interface::{Event, RequestId};
 use swarm_model::{MoveKey, TaskId, Timestamp};
 
 use super::checks::{Checks, CommittedState};
+use super::generator::Generator;
 use super::host::Host;
 use super::leases::LeaseRequest;
 use super::manager::Manager;
 use super::mutation::{Mutation, Mutator};
 use super::network::Network;
 use super::operator::Operator;
-use super::rng::{RngStream, SimRng};
+use super::rng::{RngStreams, SimRng};
 use super::scenario::Scenario;
 use super::streams::SessionStream;
 use super::trace::Trace;
@@ -105,18 +106,15 @@ pub enum SimEvent {
         boot: u32,
         task: TaskId,
     },
-    OperatorAction,
+    Generate(Box<Generator>),
     WorkloadTick,
     ReportMemory,
     DeliverRequest {
         manager: usize,
         id: RequestId,
     },
-    InjectFault,
     EndFault(Repair),
-    InjectHostFault,
     PollMembership,
-    StartMaintenance,
     SwitchOff {
         host: usize,
         boot: u32,
@@ -152,17 +150,7 @@ pub struct World {
     /// The events are boxed, because a B-tree moves its entries.
     queue: BTreeMap<(Timestamp, u64), Box<SimEvent>>,
     event_count: u64,
-    pub disk_rng: SimRng,
-    pub core_rng: SimRng,
-    pub fault_rng: SimRng,
-    pub damage_rng: SimRng,
-    pub maintenance_rng: SimRng,
-    pub lease_rng: SimRng,
-    pub network_rng: SimRng,
-    pub stack_rng: SimRng,
-    pub host_fault_rng: SimRng,
-    pub drill_rng: SimRng,
-    pub outage_rng: SimRng,
+    pub rngs: RngStreams,
     pub lease_requests: BTreeMap<RequestId, LeaseRequest>,
     pub operator: Operator,
     pub workload: Workload,
@@ -183,12 +171,10 @@ pub struct World {
 
 impl World {
     pub fn new(seed: u64, mutation: Option<Mutation>, verbose: bool) -> Self {
-        let scenario = Scenario::new(&mut SimRng::new(seed, RngStream::Scenario));
-        Self::with_scenario(seed, scenario, mutation, verbose)
+        Self::with_scenario(seed, Scenario::new(seed), mutation, verbose)
     }
 
     pub fn with_scenario(seed: u64, scenario: Scenario, mutation: Option<Mutation>, verbose: bool) -> Self {
-        let rng = |stream| SimRng::new(seed, stream);
         let start = Timestamp::from_micros(1_700_000_000_000_000);
         let hosts = scenario.managers + scenario.workers;
         Self {
@@ -197,31 +183,21 @@ impl World {
             now: start,
             managers: (0..hosts).map(Manager::new).collect(),
             hosts: (0..hosts).map(|host| Host::new(host, seed)).collect(),
-            network: Network::new(rng(RngStream::Network)),
+            network: Network::new(seed),
             streams: BTreeMap::new(),
             next_stream: 0,
             queue: BTreeMap::new(),
             event_count: 0,
-            disk_rng: rng(RngStream::Disk),
-            core_rng: rng(RngStream::Cores),
-            fault_rng: rng(RngStream::Faults),
-            damage_rng: rng(RngStream::Damage),
-            maintenance_rng: rng(RngStream::Maintenance),
-            lease_rng: rng(RngStream::Leases),
-            network_rng: rng(RngStream::Networks),
-            stack_rng: rng(RngStream::Stacks),
-            host_fault_rng: rng(RngStream::HostFaults),
-            drill_rng: rng(RngStream::Drills),
-            outage_rng: rng(RngStream::Outages),
+            rngs: RngStreams::new(seed),
             lease_requests: BTreeMap::new(),
-            operator: Operator::new(rng(RngStream::Operator)),
+            operator: Operator::default(),
             workload: Workload::new(seed),
             memory: MemoryReports::new(seed),
             faults_enabled: false,
             leaders: BTreeMap::new(),
             committed: Rc::default(),
             checks: Checks::default(),
-            mutator: Mutator::new(mutation, rng(RngStream::Mutation)),
+            mutator: Mutator::new(mutation, SimRng::new(seed, "mutation")),
             trace: Trace::new(verbose),
             violation: None,
             nodes_joined: hosts,
@@ -336,16 +312,13 @@ impl World {
             SimEvent::DisturbMove { volume } => self.disturb_move(&volume),
             SimEvent::RenewLeases { host } => self.renew_leases(host),
             SimEvent::LeaseExpires { host, boot, task } => self.expire_lease(host, boot, task),
-            SimEvent::OperatorAction => self.run_operator_action(),
+            SimEvent::Generate(generator) => self.run_generator(generator),
             SimEvent::DeliverRequest { manager, id } => self.deliver_request(manager, id),
             SimEvent::WorkloadTick => self.tick_workload(),
             SimEvent::ReportMemory => self.report_memory(),
-            SimEvent::InjectFault => self.inject_fault(),
             SimEvent::EndFault(repair) => self.repair_fault(repair),
-            SimEvent::InjectHostFault => self.inject_host_fault(),
             SimEvent::PollMembership if self.workload.is_recovered => {}
             SimEvent::PollMembership => self.poll_membership(),
-            SimEvent::StartMaintenance => self.start_maintenance(),
             SimEvent::SwitchOff { host, boot } => self.switch_off(host, boot),
             SimEvent::SwitchOn { host, boot } => self.switch_on(host, boot),
         }

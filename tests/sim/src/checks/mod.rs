@@ -99,7 +99,7 @@ impl World {
             stage(&self.committed, name).is_some() && stage(&self.committed, name) != stage(&before, name)
         });
         for volume in moving.cloned().collect::<Vec<_>>() {
-            let after = self.fault_rng.micros(0..300_000);
+            let after = self.rngs.get("move faults").micros(0..300_000);
             self.schedule(after, SimEvent::DisturbMove { volume });
         }
     }

@@ -8,7 +8,6 @@ use swarm_manager_core::api::{CreateService, Request, UpdateService};
 use swarm_model::{Protocol, Service, ServiceSpec, StackState, UpdateState};
 
 use crate::host::Host;
-use crate::rng::{RngStream, SimRng};
 use crate::scenario::Scenario;
 use crate::script::specs::{deploy_request, stack};
 use crate::world::World;
@@ -49,7 +48,7 @@ impl TestSite {
             network_failures: 0,
             node_loss: None,
             wrong_clocks: false,
-            ..Scenario::new(&mut SimRng::new(1, RngStream::Scenario))
+            ..Scenario::new(1)
         };
         let mut world = World::with_scenario(1, scenario, None, false);
         world.form_cluster();

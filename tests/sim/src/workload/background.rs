@@ -14,7 +14,7 @@ impl World {
     /// Cancelled work still returns its result, as it may in the shell. Scripts record the results themselves.
     pub fn perform_work(&mut self, manager: usize, order: WorkOrder) {
         let (WorkOrder::Start(id, work), true) = (order, self.workload.ticks > 0) else { return };
-        let fails = self.faults_enabled && self.workload.rng.per_mille(300);
+        let fails = self.faults_enabled && self.rngs.get("background work").per_mille(300);
         let result = match &*work {
             Work::BackUpCluster(_) | Work::BackUpVolume { .. } if fails => {
                 WorkResult::BackupFailed("timed out".to_owned())
@@ -57,7 +57,8 @@ impl World {
                 })
             }
         };
-        let (after, incarnation) = (self.workload.rng.millis(50..2_000), self.managers[manager].incarnation);
+        let (after, incarnation) =
+            (self.rngs.get("background work").millis(50..2_000), self.managers[manager].incarnation);
         self.schedule(
             after,
             SimEvent::ManagerEvent { manager, incarnation, event: Event::WorkFinished { id, result } },

@@ -10,9 +10,11 @@ use super::Feature;
 use super::settings::{token, webhook_url};
 use super::sites::{Draw, host_of, scope_of};
 
+/// Returns `None` if the cluster has nothing to apply the command to.
+pub(super) type Generate = fn(&mut Draw<'_>) -> Option<AnyCommand>;
+
 pub(super) enum Source {
-    /// The generator returns `None` if the cluster has nothing to apply the command to.
-    Drawn(Feature, fn(&mut Draw<'_>) -> Option<AnyCommand>),
+    Drawn(Feature, Generate),
     /// Another part of the simulator sends the command.
     Sent(&'static str),
     Exempt(#[expect(dead_code, reason = "the reason is for readers")] &'static str),
@@ -120,7 +122,7 @@ commands! {
     HoldVolumes => drawn!(Restores, |it| it.hold_volumes()),
     AcceptMixedData => drawn!(Restores, |it| it.accept_mixed_data()?),
     SetBackups => drawn!(Backups, |it| SetBackups { volume: it.name("logs"), schedule: it.maybe(|it| Box::new(it.schedule())) }),
-    RecordFailedVolumeAccess => Exempt("it only adds an audit event, after a stream to a node has failed"),
+    RecordFailedVolumeAccess => drawn!(Backups, |it| RecordFailedVolumeAccess { volume: it.name("logs"), access: VolumeAccessKind::BackUp, reason: it.text(8) }),
     RecordBackup => drawn!(Backups, |it| RecordBackup { volume: it.name("logs"), failure: it.maybe(|it| it.text(8)), inconsistency: None }),
     VerifyStack => drawn!(Verification, |it| it.verify_stack()),
     DeployStack => drawn!(Deployments, |it| it.deploy()?),

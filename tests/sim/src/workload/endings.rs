@@ -8,7 +8,7 @@ use swarm_manager_core::api::RemoveService;
 use swarm_manager_core::api::*;
 use swarm_manager_core::interface::{RecoveredState, StoredObject};
 use swarm_manager_core::recovery::{SalvagedState, SoleManager};
-use swarm_model::{NodeState, STATE_FORMAT, ServiceSpec, UndoOptions};
+use swarm_model::{NodeState, STATE_FORMAT, UndoOptions};
 
 use super::sites::{Draw, PREVIEW, SITES, VOLUMES};
 use super::{Feature, caller};
@@ -19,7 +19,7 @@ use crate::specs::constraint;
 use crate::world::World;
 
 /// The time in which abandoned holds end and idle sites fall asleep.
-const SETTLE_TIME: Duration = Duration::from_secs(20);
+pub(super) const SETTLE_TIME: Duration = Duration::from_secs(20);
 
 impl World {
     /// Returns whether the cluster is still intact.
@@ -27,10 +27,16 @@ impl World {
         self.run_until(SETTLE_TIME * 3, |world| world.workload.replacements.is_empty());
         self.run_for(SETTLE_TIME);
         self.check_visitors();
-        match self.workload.rng.below(12) {
+        match self.rngs.get("endings").below(12) {
             0 | 1 => drop(self.lose_data_node()),
             2 => self.cut_all_power(),
-            3 | 4 => drop(self.recover_older_state()),
+            3 | 4 => {
+                if let Some(deploy) = self.draw(PREVIEW).deploy() {
+                    self.submit(deploy);
+                    self.run_for(Duration::from_secs(2));
+                }
+                self.recover_older_state();
+            }
             5 => drop(self.combine_features()),
             _ => {
                 self.remove_sites();
@@ -61,9 +67,9 @@ impl World {
     fn combine_features(&mut self) -> Option<()> {
         let site = SITES[0];
         for feature in [Feature::Backups, Feature::Sleep, Feature::Previews] {
-            self.workload.weights[feature as usize] = 1;
+            self.workload.fixed_weights.insert(feature, 1);
         }
-        self.workload.weights[Feature::Canaries as usize] = 0;
+        self.workload.fixed_weights.insert(Feature::Canaries, 0);
         if self.workload.has(Feature::Scopes) {
             self.workload.discarded_sites.insert(SITES[1]);
             self.submit(RemoveStack {
@@ -91,14 +97,7 @@ impl World {
         self.check_visitors();
         self.run_for(SETTLE_TIME);
 
-        let db = self.committed.service_named(&format!("{site}_db"))?.clone();
-        let spec = ServiceSpec { stopped: true, ..(*db.spec).clone() }.into();
-        self.submit(UpdateService {
-            service: db.id.to_string(),
-            version: db.version,
-            spec,
-            all_at_once: false,
-        });
+        self.change_service(&format!("{site}_db"), |spec| spec.stopped = true);
         self.run_for(Duration::from_secs(5));
         self.check_visitors();
 
@@ -112,7 +111,7 @@ impl World {
         self.lose_data_node()
     }
 
-    fn lose_data_node(&mut self) -> Option<()> {
+    pub(super) fn lose_data_node(&mut self) -> Option<()> {
         self.run_for(Duration::from_secs(5));
         let (site, host) = SITES.into_iter().rev().find_map(|site| {
             let volume = self
@@ -129,7 +128,7 @@ impl World {
             .then_some(())?;
         if site == PREVIEW && self.expects_fix(Mutation::BlockPreviewName) {
             self.replace_preview();
-        } else if self.workload.rng.coin_flip() {
+        } else if self.rngs.get("endings").coin_flip() {
             self.submit(RemoveNode { node: node.to_string(), force: true });
         } else {
             self.restore_elsewhere(site, host);
@@ -198,7 +197,7 @@ impl World {
     }
 
     /// Afterwards, no application becomes ready.
-    fn cut_all_power(&mut self) {
+    pub(super) fn cut_all_power(&mut self) {
         for host in 0..self.hosts.len() {
             if !self.hosts[host].is_removed && !self.managers[host].disk.is_damaged() {
                 self.power_off(host);
@@ -226,11 +225,7 @@ impl World {
     }
 
     /// Checks that the recovery deletes no data that the newer state had.
-    fn recover_older_state(&mut self) -> Option<()> {
-        if let Some(deploy) = self.draw(PREVIEW).deploy() {
-            self.submit(deploy);
-            self.run_for(Duration::from_secs(2));
-        }
+    pub(super) fn recover_older_state(&mut self) -> Option<()> {
         let ((backup, expiries), manager) = (self.workload.backup.take()?, self.leader()?);
         let owned = self.committed.volumes.values().filter(|it| !it.removed).filter_map(|volume| {
             let has_data = |host: &crate::host::Host| {

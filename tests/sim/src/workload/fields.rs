@@ -42,14 +42,12 @@ impl Draw<'_> {
         let seconds = Duration::from_secs;
         *mode = ServiceMode::Replicated { replicas: self.pick([1, 2]) };
         let host = host_of(self.site);
-        *routes = vec![if self.uses(Feature::Certificates) {
-            Route::new(&host, "/", 80)
-        } else {
-            route(&host, "/", 80)
-        }];
-        *sleep = self
-            .uses(Feature::Sleep)
-            .then(|| SleepPolicy { after: seconds(1), whole_stack: self.pick([true, false]) });
+        let new_route = if self.uses(Feature::Certificates) { Route::new } else { route };
+        *routes = vec![new_route(&host, "/", 80)];
+        *sleep = self.with(Feature::Sleep, |it| SleepPolicy {
+            after: seconds(1),
+            whole_stack: it.pick([true, false]),
+        });
         let bounds = Autoscale {
             min: 1,
             max: 3,
@@ -58,14 +56,14 @@ impl Draw<'_> {
             scale_down_after: seconds(10),
         };
         *autoscale = self.uses(Feature::Autoscaling).then_some(bounds);
-        *canary = self.uses(Feature::Canaries).then(|| CanaryPolicy {
+        *canary = self.with(Feature::Canaries, |it| CanaryPolicy {
             steps: vec![50],
             interval: seconds(5),
-            is_manual: self.pick([true, false]),
+            is_manual: it.pick([true, false]),
         });
         *follow_tag = self.uses(Feature::Images);
         task.container.image.digest = follow_tag.then(|| format!("sha256:{:064}", 0));
-        if self.workload.rng.per_mille(100) {
+        if self.rng.per_mille(100) {
             task.container.args = Behaviour::CannotStart.arguments();
         }
         (*endpoint_mode, *session_affinity) = self.pick([
@@ -106,7 +104,7 @@ impl Draw<'_> {
         *window = Duration::from_secs(self.pick([0, 60]));
         *preferences =
             self.rarely().and_then(|_| SpreadBy::parse("engine.labels.zone").ok()).into_iter().collect();
-        *group = (self.workload.weights[Feature::HostPaths as usize] == 1).then(|| self.site.to_owned());
+        *group = self.workload.has(Feature::PlacementGroups).then(|| self.site.to_owned());
         self.vary_container(container);
     }
 
@@ -127,11 +125,33 @@ impl Draw<'_> {
             host_ipc: _, device_cgroup_rules: _, links: _, cpu_burst: _,
             cpu_shares: _, cpuset_cpus: _, cpuset_mems: _, memory_swap_bytes: _, blkio_weight: _, cpu_period: _, memory_swappiness: _,
         } = container;
-        *args = specs::good_behaviour(&mut self.workload.rng).arguments();
+        *args = specs::good_behaviour(&mut self.rng).arguments();
         *keep_unhealthy = self.rarely().is_some();
         *stop_grace_period = Duration::from_secs(self.pick([1, 2]));
         let hook = Hook { command: Command::Shell("true".to_owned()), timeout: Duration::from_secs(1) };
         *post_start = self.maybe(|_| hook.clone()).filter(|_| args.is_empty());
         *pre_stop = self.rarely().map(|_| hook);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::world::World;
+
+    #[test]
+    fn a_feature_changes_only_its_own_fields_of_a_deployment() {
+        let services = |seed, weight| {
+            let mut world = World::new(seed, None, false);
+            world.workload.fixed_weights.insert(Feature::Sleep, weight);
+            world.draw("app").deploy().unwrap().spec.services
+        };
+        let mut sleeping_count = 0;
+        for seed in 0..20 {
+            let mut with_sleep = services(seed, 1);
+            sleeping_count += usize::from(with_sleep[0].sleep.take().is_some());
+            assert_eq!(with_sleep, services(seed, 0));
+        }
+        assert!(sleeping_count > 0);
     }
 }

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use swarm_manager_core::api::{AccessHold, AccessVolume, AnyCommand, Request, UpdateHold, VolumeAccessKind};
 use swarm_manager_core::interface::RequestId;
-use swarm_model::{HoldEvent, STATE_FORMAT, Timestamp};
+use swarm_model::{HoldEvent, Timestamp};
 
 use super::sites::{PREVIEW, SCHEDULED_LABEL, SITES, VOLUMES};
 use crate::Mutation;
@@ -86,8 +86,8 @@ impl World {
 
     /// Returns `None` once the operation has finished or died.
     fn advance_replacement(&mut self, it: &mut Replacement) -> Option<()> {
-        if self.workload.rng.per_mille(8) {
-            if self.workload.rng.coin_flip() {
+        if self.rngs.get("replacements").per_mille(8) {
+            if self.rngs.get("replacements").coin_flip() {
                 self.send_request(Request::Command(update(&it.hold, HoldEvent::Finish, "")), false);
             }
             return None;
@@ -129,7 +129,7 @@ impl World {
                 let host = self.hosts.iter().position(|host| host.node == node && host.agent.is_some())?;
                 let content = *self.hosts[host].runtime.volumes.get(&volume)?;
                 it.download = Some((!self.is_writer(host, &volume, content)).then_some((host, content))?);
-                it.next_step_at = self.now + self.workload.rng.millis(0..4_000);
+                it.next_step_at = self.now + self.rngs.get("replacements").millis(0..4_000);
             }
             AnyCommand::UpdateHold(UpdateHold { event: HoldEvent::Replacing, volume, .. }) => {
                 self.log(&format!("volume {volume} is replaced"));
@@ -220,7 +220,7 @@ impl World {
                 })
             })
             .is_some_and(|it| it.labels.contains_key(SCHEDULED_LABEL));
-        let is_recorded = self.workload.old_format == STATE_FORMAT
+        let is_recorded = self.workload.old_format >= super::FORMAT_WITH_FIXES
             || self.mutator.is_active(Mutation::RollBackWithoutBackups);
         if had_schedule && is_recorded && after.volumes[&name].backups.is_none() {
             self.fail_check("backups", format!("the rollback of {site} left its backups off"));

@@ -8,6 +8,7 @@ use swarm_model::*;
 
 use super::{Feature, Workload};
 use crate::checks::CommittedState;
+use crate::rng::SimRng;
 use crate::runtime::Behaviour;
 use crate::script::specs::{deploy_request, stack, volume_mount};
 use crate::specs;
@@ -30,6 +31,7 @@ pub fn scope_of(site: &str) -> Scope {
 
 /// The inputs of a generator.
 pub struct Draw<'a> {
+    pub rng: SimRng,
     pub state: &'a CommittedState,
     pub workload: &'a mut Workload,
     pub site: &'static str,
@@ -39,20 +41,28 @@ pub struct Draw<'a> {
 
 impl<'a> Draw<'a> {
     pub fn pick<T: Clone, const N: usize>(&mut self, values: [T; N]) -> T {
-        values[self.workload.rng.below(N)].clone()
+        values[self.rng.below(N)].clone()
     }
 
     pub fn maybe<T>(&mut self, value: impl FnOnce(&mut Self) -> T) -> Option<T> {
-        self.workload.rng.coin_flip().then(|| value(self))
+        self.rng.coin_flip().then(|| value(self))
     }
 
     pub fn rarely(&mut self) -> Option<&mut Self> {
-        self.workload.rng.per_mille(250).then_some(self)
+        self.rng.per_mille(250).then_some(self)
     }
 
-    /// Whether to use a feature this time.
+    /// Returns a value if the command uses the feature. All draws come from the feature's own stream.
+    pub fn with<T>(&mut self, feature: Feature, value: impl FnOnce(&mut Self) -> T) -> Option<T> {
+        let own = self.rng.substream(&format!("{feature:?}"));
+        let outer = std::mem::replace(&mut self.rng, own);
+        let value = (self.workload.has(feature) && self.rng.per_mille(750)).then(|| value(self));
+        self.rng = outer;
+        value
+    }
+
     pub fn uses(&mut self, feature: Feature) -> bool {
-        self.workload.has(feature) && self.workload.rng.per_mille(750)
+        self.with(feature, |_| ()).is_some()
     }
 
     pub fn discarding(&mut self) -> &mut Self {
@@ -77,7 +87,7 @@ impl<'a> Draw<'a> {
     }
 
     pub fn node(&mut self) -> Option<NodeId> {
-        self.workload.rng.pick(&self.state.nodes.keys().copied().collect::<Vec<_>>()).copied()
+        self.rng.pick(&self.state.nodes.keys().copied().collect::<Vec<_>>()).copied()
     }
 
     pub fn service(&mut self) -> Option<&'a Arc<Service>> {
@@ -133,8 +143,10 @@ impl<'a> Draw<'a> {
             volumes.iter().map(|name| volume_mount(name, &format!("/{name}"))).collect();
         self.vary_web_service(&mut web);
         let mut spec = stack(self.site, &[&web, &db]);
-        let has_backups = !is_preview && !self.reaches_out && self.uses(Feature::Backups);
-        let backups = Some(has_backups.then(|| (self.name("data"), self.schedule())).into_iter().collect());
+        let schedule =
+            self.with(Feature::Backups, Self::schedule).filter(|_| !is_preview && !self.reaches_out);
+        let has_backups = schedule.is_some();
+        let backups = Some(schedule.map(|it| (self.name("data"), it)).into_iter().collect());
         let labels =
             || has_backups.then(|| (SCHEDULED_LABEL.to_owned(), String::new())).into_iter().collect();
         let volume = |name| VolumeSpec {
@@ -178,13 +190,14 @@ impl<'a> Draw<'a> {
         is_sent.then(|| AcceptMixedData(self.discarding().name("db")))
     }
 
+    /// Usually takes the next step, because independent draws would rarely come in order.
     pub fn verify_stack(&mut self) -> VerifyStack {
         let (ttl, has_passed) = (Duration::from_secs(30), self.pick([true, false]));
-        let step = self.pick([
-            VerifyStep::CreateVolumes,
-            VerifyStep::StartServices { ttl },
-            VerifyStep::Record { has_passed },
-        ]);
+        let steps =
+            [VerifyStep::CreateVolumes, VerifyStep::StartServices { ttl }, VerifyStep::Record { has_passed }];
+        let copy = self.state.stacks.get(&Verification::copy_of_stack(self.site));
+        let next = steps[copy.map_or(0, |it| it.revisions.len().min(2))];
+        let step = self.rarely().map_or(next, |it| it.pick(steps));
         VerifyStack { name: self.site.to_owned(), step }
     }
 
@@ -222,7 +235,7 @@ impl<'a> Draw<'a> {
     pub fn update_service(&mut self) -> Option<UpdateService> {
         let service = self.service()?;
         let mut spec = ServiceSpec::clone(&service.spec);
-        match self.workload.rng.below(5) {
+        match self.rng.below(5) {
             0 | 1 => spec.stopped ^= true,
             2 => spec.mode = ServiceMode::Replicated { replicas: self.pick([0, 1]) },
             _ => self.vary_task(&mut spec.task),

@@ -47,8 +47,8 @@ impl World {
         for (site, web) in
             SITES.iter().filter_map(|site| Some((site, state.service_named(&format!("{site}_web"))?)))
         {
-            if self.faults_enabled && self.workload.rng.per_mille(150) {
-                let until = self.now + self.workload.rng.millis(1..3_000);
+            if self.faults_enabled && self.rngs.get("visitors").per_mille(150) {
+                let until = self.now + self.rngs.get("visitors").millis(1..3_000);
                 self.workload.demand.insert(web.id, until);
             }
             let responds = self.responds(web.id);

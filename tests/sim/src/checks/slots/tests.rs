@@ -9,7 +9,6 @@ use swarm_model::{Constraint, NodeId, NodeState, TaskId, TaskState};
 
 use super::*;
 use crate::checks::CommittedState;
-use crate::rng::{RngStream, SimRng};
 use crate::scenario::Scenario;
 use crate::specs;
 use crate::world::World;
@@ -19,7 +18,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Starts one manager and three workers. Also returns the task of `web.1`, which runs on a worker.
 fn start_cluster() -> (World, Task) {
-    let drawn = Scenario::new(&mut SimRng::new(1, RngStream::Scenario));
+    let drawn = Scenario::new(1);
     let scenario =
         Scenario { managers: 1, workers: 3, max_skew_micros: 0, max_drift_ppm: 0, node_loss: None, ..drawn };
     let mut world = World::with_scenario(1, scenario, None, false);

@@ -163,9 +163,10 @@ fn moves_are_few_safe_useful_and_predicted() {
             world.create(&spec);
             services.insert(spec.name.clone(), (may_move, BTreeSet::new()));
             let mut moves = 0;
-            for _ in 0..4 {
+            for round in 0..4 {
                 world.run_for(Duration::from_millis(2_500));
-                for host in usize::from(seed % 2 == 1 && number > 2)..world.agents.len() {
+                // The last report expires after 40 s, which must not fall between a forecast and its moves.
+                for host in usize::from(seed % 2 == 1 && (number, round) > (2, 1))..world.agents.len() {
                     world.report_memory(host, 0, use_by_name);
                 }
                 for (name, (may_move, seen)) in &mut services {

@@ -271,7 +271,13 @@ fn drain_forecast(world: &mut TestWorld, home: NodeId) -> Vec<String> {
         DrainOutcome::MovingTo(_) => "is under way".to_owned(),
         DrainOutcome::Stays(reason) => reason.chars().take(35).collect(),
     };
-    items.iter().map(|data| format!("{}: {}", data.services.join(", "), prospect(data))).collect()
+    let describe = |data: &DrainData| {
+        // The services come in the order of their random IDs.
+        let mut services = data.services.clone();
+        services.sort();
+        format!("{}: {}", services.join(", "), prospect(data))
+    };
+    items.iter().map(describe).collect()
 }
 
 #[test]
@@ -303,7 +309,7 @@ fn drain_moves_data_across_leader_changes_and_keeps_immovable_tasks() {
     assert_eq!(
         forecast,
         [
-            "db, backup: goes",
+            "backup, db: goes",
             "bound: service bound cannot run on host-0:",
             "shop: goes",
             "wiki: goes",
