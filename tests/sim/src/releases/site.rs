@@ -42,6 +42,7 @@ impl TestSite {
         let scenario = Scenario {
             managers: 1,
             workers: 2,
+            max_drift_ppm: 0,
             slow_syncs: 0,
             loss: 0,
             spikes: 0,
