@@ -1,14 +1,14 @@
 //! Creates volumes and fills them from local paths.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
+use std::io::{self, Write};
 use std::path::Path;
 use std::time::Instant;
 
 use swarm_model::{Stack, SystemFields};
 use swarm_proto::v1;
 
-use super::archive::{PROGRESS_INTERVAL, UploadProgress, pack};
+use super::archive::{PROGRESS_INTERVAL, UploadProgress, directory_entries, pack};
 use super::snapshot::{Snapshot, UploadedHashes};
 use super::{
     DELETION_TIMEOUT, POLL_INTERVAL, VolumeSeed, Volumes, describe_source, display_path, is_missing,
@@ -94,7 +94,8 @@ pub async fn place_shared_volumes(client: &Client, spec: &v1::StackSpec) -> Resu
         }
         let import =
             v1::ImportVolume { only_if_empty: true, ..import_request(spec, &volume.name, &existing) };
-        copy::import(client, import, |writer| tar::Builder::new(writer).finish()).await?;
+        let empty = directory_entries(&[".".to_owned()].into())?.into_inner()?;
+        copy::import(client, import, move |mut writer| writer.write_all(&empty)).await?;
     }
     Ok(())
 }

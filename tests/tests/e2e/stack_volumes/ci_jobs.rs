@@ -64,7 +64,7 @@ fn only_data_that_outlives_a_job_leaves_its_checkout() {
 
 fn check_outputs(cluster: &Cluster) {
     for directory in ["report/1", "report/2"] {
-        let test = "command: touch /out/from-up, volumes: ['./out:/out'], depends_on: [db]";
+        let test = "command: touch /out/from-up, volumes: ['./out:/out', './data:/data'], depends_on: [db]";
         let job = Checkout::new(cluster, directory, DATA, test);
         job.run(0, "compose run --rm test touch /out/from-run");
         job.run(0, "compose up --exit-code-from test test");
