@@ -12,7 +12,7 @@ use crate::{ClusterEncryption, ClusterId, DataPort, MAX_CERTIFICATE_LIFE, SpecEr
 /// The newest format of the replicated state that this version reads and writes. Increase it for any action, field or
 /// way of applying an action that an older manager would misread or drop. `manager/core/src/store/format_versions.rs`
 /// lists what each format added.
-pub const STATE_FORMAT: u32 = 15;
+pub const STATE_FORMAT: u32 = 16;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cluster {

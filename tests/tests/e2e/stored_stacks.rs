@@ -1,6 +1,9 @@
-//! Tests that the stacks in the recording of each release have an empty plan after an upgrade.
+//! Restores the recording of each release on a real daemon, and checks its stacks, images and trash.
 
+use std::collections::BTreeMap;
 use std::fs;
+use std::io::Read;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use swarm_stored::Recording;
@@ -15,6 +18,9 @@ secrets: {token: {file: stack-secret}}
 volumes: {files: {}}
 "#;
 
+/// The first recording with data in the trash, and with images in its cluster backups.
+const TRASH_AND_IMAGES_FORMAT: u32 = 15;
+
 #[test]
 fn recorded_stacks_have_an_empty_plan_and_keep_their_tasks() {
     std::thread::scope(|scope| {
@@ -22,15 +28,71 @@ fn recorded_stacks_have_an_empty_plan_and_keep_their_tasks() {
     });
 }
 
+#[test]
+fn recorded_backups_restore_their_images() {
+    for recording in swarm_stored::recordings().filter(|it| it.format >= TRASH_AND_IMAGES_FORMAT) {
+        let key = recording.path("backup.key");
+        let identity = ["--identity", key.to_str().unwrap()];
+        for (backup, flags) in [("images.backup", &[][..]), ("cluster-backups", &identity)] {
+            let cluster = restore(&recording, backup, flags);
+            let saved = cluster.path("app.tar");
+            cluster.ctl_ok(&["image", "save", "--output", &saved, "app:1"]);
+            let blobs = |path: &Path| {
+                entries(&fs::read(path).unwrap()).into_iter().filter(|(name, _)| name.starts_with("blobs"))
+            };
+            let expected: Vec<_> = blobs(&recording.path("app.tar")).collect();
+            assert!(expected.len() >= 3, "a manifest, a configuration and a layer");
+            assert!(blobs(Path::new(&saved)).eq(expected), "format {}: {backup}", recording.format);
+        }
+    }
+}
+
+#[test]
+fn the_recorded_trash_is_recovered() {
+    for recording in swarm_stored::recordings().filter(|it| it.format >= TRASH_AND_IMAGES_FORMAT) {
+        let cluster = upgrade(&recording);
+        let volumes = cluster.data(1).join("volumes");
+        fs::create_dir_all(&volumes).unwrap();
+        // A rename, because the node would delete a record whose data has not arrived yet.
+        copy(&recording.path("worker/volumes/.trash"), cluster.directory());
+        fs::rename(cluster.directory().join(".trash"), volumes.join(".trash")).unwrap();
+        cluster.ctl_ok("volume undo removed");
+        cluster.ctl_ok("volume undo replaced --as earlier");
+        assert!(cluster.ctl_ok("volume inspect removed").contains(r#""kind": "trashed""#));
+        for volume in ["removed", "earlier"].map(|name| volumes.join(name)) {
+            for file in ["inner/file", "hard", "link"] {
+                assert_eq!(fs::read_to_string(volume.join(file)).unwrap(), "hello\n", "{volume:?}: {file}");
+            }
+            assert!(fs::read(volume.join("hole")).unwrap() == vec![0; 1_000_000], "{volume:?}");
+        }
+    }
+}
+
+fn entries(archive: &[u8]) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut entries = BTreeMap::new();
+    for mut entry in tar::Archive::new(archive).entries().unwrap().map(Result::unwrap) {
+        let path = entry.path().unwrap().into_owned();
+        entry.read_to_end(entries.entry(path).or_default()).unwrap();
+    }
+    entries
+}
+
+fn copy(source: &Path, directory: &Path) {
+    assert!(run_bounded(Command::new("cp").arg("-a").arg(source).arg(directory)).unwrap().status.success());
+}
+
+fn restore(recording: &Recording, backup: &str, flags: &[&str]) -> Cluster {
+    let cluster = Cluster::with(Options { nodes: 1, unformed: true, ..Options::default() });
+    let (address, backup) = (cluster.address(1).to_string(), recording.path(backup));
+    let restore = ["cluster", "restore", "--yes", "--advertise-addr", &address, backup.to_str().unwrap()];
+    cluster.ctl_ok(&[&restore, flags].concat());
+    cluster
+}
+
 /// Restores the recorded state on one new node, which raises the state format once the recorded nodes are removed.
 fn upgrade(recording: &Recording) -> Cluster {
-    let cluster = Cluster::with(Options { nodes: 1, unformed: true, ..Options::default() });
-    let (address, backup) = (cluster.address(1).to_string(), recording.path("plain.backup"));
-    let restore = ["cluster", "restore", "--yes", "--advertise-addr", &address, backup.to_str().unwrap()];
-    cluster.ctl_ok(&restore);
-    let mut copy_images = Command::new("cp");
-    copy_images.arg("-a").arg(recording.path("manager/manager/images")).arg(cluster.data(1).join("manager"));
-    assert!(run_bounded(&mut copy_images).unwrap().status.success());
+    let cluster = restore(recording, "plain.backup", &[]);
+    copy(&recording.path("manager/manager/images"), &cluster.data(1).join("manager"));
     cluster.ctl_ok("node rm --force node-2");
     if recording.format < swarm_model::STATE_FORMAT {
         cluster.wait_stdout("events --since 1h", |events| events.contains("all nodes are upgraded"));

@@ -51,6 +51,7 @@
 //!   of routes; the replacement of outliers; updates that fail by their requests; images in cluster backups; rebuilds;
 //!   verifications of backups; nodes whose MTU is too small for IPv6; failed volume operations; empty entrypoints
 //!   and unset variables, which clients omit in older formats (`empty_values` in the model).
+//! - 16: the same fields as 15.
 
 #[macro_use]
 mod macros;
