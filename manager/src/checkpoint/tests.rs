@@ -235,8 +235,18 @@ fn read_state(directory: &TempDir) -> Result<Option<CheckpointState>, Checkpoint
 /// Cuts the power at every step of every commit, with a random mix of old and new sectors in the copies.
 #[test]
 fn a_power_cut_anywhere_leaves_the_last_checkpoint_or_the_next() {
-    for seed in 0..2 {
-        let (states, recorder) = write_random_checkpoints(seed, 16);
+    assert_power_cuts_are_survived(1, 5);
+}
+
+#[test]
+#[ignore = "long; run tools/test --all long"]
+fn a_power_cut_in_a_long_history_leaves_the_last_checkpoint_or_the_next() {
+    assert_power_cuts_are_survived(2, 16);
+}
+
+fn assert_power_cuts_are_survived(seeds: u64, checkpoints: usize) {
+    for seed in 0..seeds {
+        let (states, recorder) = write_random_checkpoints(seed, checkpoints);
         let mut random = StdRng::seed_from_u64(seed);
         for (moment, (copies, acknowledged)) in
             recorder.snapshots.iter().zip(&recorder.acknowledged_at_step).enumerate()

@@ -97,13 +97,23 @@ fn a_prepared_log_can_write_two_more_segments_on_a_full_disk() {
 
 /// Covers every byte, including the last record and the hard state. Bytes after the last record hold no data.
 #[test]
-fn a_flipped_byte_anywhere_is_detected_or_harmless() {
+fn a_flipped_byte_is_detected_or_harmless() {
+    assert_flips_are_detected(7);
+}
+
+#[test]
+#[ignore = "long; run tools/test --all long"]
+fn each_flipped_byte_is_detected_or_harmless() {
+    assert_flips_are_detected(1);
+}
+
+fn assert_flips_are_detected(step: usize) {
     let disk = disk_with_log();
     let (_, intact) = open(&disk.copy()).expect("opens");
     let mut found = 0;
     for name in disk.list().expect("listed") {
         let size = disk.open(&name).expect("there").size().expect("known");
-        for at in 0..usize::try_from(size).expect("small") {
+        for at in (0..usize::try_from(size).expect("small")).step_by(step) {
             for flip in [0x01, 0xc0] {
                 let corrupted = disk.copy();
                 corrupted.edit_file(&name, |bytes| bytes[at] ^= flip);
@@ -119,7 +129,7 @@ fn a_flipped_byte_anywhere_is_detected_or_harmless() {
             }
         }
     }
-    assert!(found > 20_000, "{found}");
+    assert!(found * step > 20_000, "{found}");
 }
 
 #[test]
@@ -324,7 +334,17 @@ fn check_after_cut(
 /// Cuts the power at every write, sync and directory change, and tears the last write in every possible way.
 #[test]
 fn a_power_cut_anywhere_loses_nothing_that_was_synced() {
-    for seed in 0..3 {
+    assert_power_cuts_lose_nothing(&[1]);
+}
+
+#[test]
+#[ignore = "long; run tools/test --all long"]
+fn a_power_cut_at_each_byte_loses_nothing_that_was_synced() {
+    assert_power_cuts_lose_nothing(&[0, 2]);
+}
+
+fn assert_power_cuts_lose_nothing(seeds: &[u64]) {
+    for &seed in seeds {
         let disk = FaultyDisk::default();
         run_until(usize::MAX, seed, &disk, &LogModel::default());
         let operations = disk.operation_count();

@@ -179,6 +179,7 @@ fn a_single_manager_notifies_its_workers_of_its_new_address() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn managers_follow_each_other_to_new_addresses() {
     let mut cluster = start(3);
     let laptop = Laptop::connect(&cluster, "admin", "admin");

@@ -8,10 +8,20 @@ const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
 #[test]
 fn exact_mode_gives_the_recorded_answers_of_docker_compose() {
+    replay(&["--seeds", "1,56,175"]);
+}
+
+#[test]
+#[ignore = "long; run tools/test --all long"]
+fn exact_mode_gives_all_recorded_answers_of_docker_compose() {
+    replay(&[]);
+}
+
+fn replay(selection: &[&str]) {
     require_root();
     let mut replay = Command::new(format!("{ROOT}/tools/test-differential"));
     replay.args(["--replay", "--nodes", "1", "--bin"]).arg(binary("swarmctl").parent().unwrap());
-    Output::of(&mut replay).assert_code(0);
+    Output::of(replay.args(selection)).assert_code(0);
 }
 
 #[test]

@@ -126,6 +126,7 @@ fn a_stack_is_restored_on_new_machines_from_backups_alone() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn the_shop_is_rebuilt_from_a_bucket_with_one_command() {
     let report = rebuild::run(&rebuild::Options { base: None, size: 1, orders: 6 }).unwrap();
     assert_eq!(report.metrics["lost_before_backup"], 0);

@@ -225,6 +225,7 @@ fn the_root_ca_is_rotated_under_load_without_a_failed_request() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_root_ca_rotation_waits_for_down_nodes_and_survives_a_leader_change() {
     let mut cluster = Cluster::with_managers(5, 3);
     let old_root = cluster.ctl_ok("cluster ca");

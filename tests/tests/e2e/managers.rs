@@ -54,6 +54,7 @@ fn a_killed_leader_is_replaced_without_affecting_containers() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_manager_joins_from_a_snapshot_and_takes_over() {
     let mut cluster = Cluster::with_managers(3, 1).with_demo();
     // Write more than the log retains after a checkpoint. The snapshot is larger than one message.

@@ -92,6 +92,7 @@ fn check_traffic(cluster: &Cluster, shapes: &[Shape]) {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn workers_serve_through_a_vpn_a_small_mtu_a_path_filter_and_a_slow_link() {
     check_traffic(&start(&DIRECT_SHAPES), &DIRECT_SHAPES);
 }

@@ -23,6 +23,7 @@ fn deploy(servers: &Servers) {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn an_interrupted_create_is_completed_by_running_it_again() {
     let servers = Servers::start(4).with_fast_checksums();
     let (laptop, package) = (&servers.laptop, servers.package(1));
@@ -156,6 +157,7 @@ fn maintain_the_leader(servers: &Servers) {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn packages_contain_everything_and_the_tarball_runs_an_application() {
     let servers = Servers::start(1);
     let tool = concat!(env!("CARGO_MANIFEST_DIR"), "/../tools/package");

@@ -189,13 +189,22 @@ const COUNTER_REPLICAS: usize = 100;
 
 #[test]
 fn neither_a_kill_nor_an_upgrade_loses_a_container_or_a_line() {
+    assert_counters_survive(5);
+}
+
+#[test]
+#[ignore = "long; run tools/test --all long"]
+fn neither_a_kill_nor_an_upgrade_loses_one_of_many_containers() {
+    assert_counters_survive(COUNTER_REPLICAS);
+}
+
+fn assert_counters_survive(replicas: usize) {
     let mut cluster = Cluster::start(1).with_busybox();
     let count = "n=0; while :; do n=$((n+1)); echo $n; sleep 0.7; done";
-    let replicas = COUNTER_REPLICAS.to_string();
     cluster.ctl_ok(&format!("service create --name count --replicas {replicas} busybox:1 sh -c '{count}'"));
     let tasks = |cluster: &Cluster| -> Vec<String> {
         let mut tasks: Vec<String> =
-            cluster.wait_running("count", COUNTER_REPLICAS).into_iter().map(|it| it.id).collect();
+            cluster.wait_running("count", replicas).into_iter().map(|it| it.id).collect();
         tasks.sort_unstable();
         tasks
     };
@@ -225,7 +234,7 @@ fn neither_a_kill_nor_an_upgrade_loses_a_container_or_a_line() {
         assert_eq!(number.trim().parse(), Ok(*next), "{task} lost a line");
         *next += 1;
     }
-    assert_eq!(next.len(), COUNTER_REPLICAS);
+    assert_eq!(next.len(), replicas);
     cluster.finish();
 }
 

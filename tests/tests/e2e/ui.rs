@@ -114,6 +114,7 @@ fn the_ui_follows_a_growing_cluster_and_restricts_readers_and_other_websites() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn every_page_and_action_works_by_keyboard() {
     let Some(mut browser) = Browser::start() else { return };
     let cluster = Cluster::start(1).with_busybox();

@@ -160,12 +160,20 @@ fn no_sender_is_refused_or_cut_off_while_backends_are_added() {
 
 #[test]
 fn no_sender_is_refused_or_cut_off_while_the_daemon_restarts() {
+    assert_translated_during_restarts(RESTART_COUNT / 5);
+}
+
+#[test]
+#[ignore = "long; run tools/test --all long"]
+fn no_sender_is_refused_or_cut_off_during_many_restarts() {
+    assert_translated_during_restarts(RESTART_COUNT);
+}
+
+fn assert_translated_during_restarts(count: u8) {
     let ports = [Sender::OtherHost, Sender::SameNode]
         .into_iter()
         .flat_map(|sender| [Destination::PublishedPort(sender), Destination::HostPort(sender)]);
     for destination in ports.chain([Destination::ServiceAddress]) {
-        assert_always_translated(destination, |fixture| {
-            (0..RESTART_COUNT).for_each(|_| fixture.restart_daemon())
-        });
+        assert_always_translated(destination, |fixture| (0..count).for_each(|_| fixture.restart_daemon()));
     }
 }

@@ -45,9 +45,21 @@ fn repository_files_match_compose_semantics() {
 }
 
 #[test]
-fn real_applications_match_compose_semantics() {
-    let Some(files) = real_applications() else { return };
+fn some_real_applications_match_compose_semantics() {
+    compare_real_applications(25);
+}
+
+#[test]
+#[ignore = "long; run tools/test --all corpus"]
+fn all_real_applications_match_compose_semantics() {
+    compare_real_applications(1);
+}
+
+fn compare_real_applications(step: usize) {
+    let Some(mut files) = real_applications() else { return };
     let Some(program) = compose_binary() else { return };
+    files.sort();
+    let files: Vec<_> = files.into_iter().step_by(step).collect();
     let mut runs = runs_of(&files);
     // The two runs of a file without variables load the same model, and the other files cover the JSON form.
     runs.retain(|(_, variables, form)| matches!(form, OutputFormat::Yaml) || !variables.is_empty());

@@ -4,6 +4,7 @@
 //! command, unless the step reported that it was purged.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::path::PathBuf;
 
 use rand::rngs::StdRng;
@@ -24,8 +25,18 @@ enum Step {
 
 #[test]
 fn random_removals_spare_other_data_and_can_be_undone() {
+    run_seeds(0..1);
+}
+
+#[test]
+#[ignore = "long; run tools/test --all long"]
+fn random_removals_can_be_undone_in_the_other_arrangements() {
+    run_seeds(1..3);
+}
+
+fn run_seeds(default_seeds: Range<u64>) {
     let mut steps = [Step::DownVolumes, Step::Remove, Step::Import, Step::Restore, Step::StackRestore];
-    let (seeds, count) = super::selection(0..3, steps.len());
+    let (seeds, count) = super::selection(default_seeds, steps.len());
     let mut cluster = Cluster::start(2).with_busybox();
     for seed in seeds {
         let (mut random, arrangement) = (StdRng::seed_from_u64(seed), Arrangement::from_seed(seed));
