@@ -66,7 +66,7 @@ impl World {
         }
         match shutdown.notice {
             ShutdownNotice::Restart => {
-                let forgets = self.mutator.is_active(Mutation::ForgetDeparture);
+                let forgets = self.mutator.is_active(Mutation::LoseRestartNotice);
                 // If no manager recorded the notice, the restart must be short.
                 let longest = if response.is_recorded || forgets { 25_000 } else { 2_000 };
                 let after = self.rngs.get("maintenance durations").millis(5..longest);

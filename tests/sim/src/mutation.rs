@@ -143,7 +143,7 @@ mutations! {
     /// a process outlives its container, and keeps writing
     WriteOn,
     /// an agent's restart notice is lost
-    ForgetDeparture,
+    LoseRestartNotice,
     /// a node is allowed to leave before its tasks run elsewhere
     LeaveAtOnce,
     /// a host's probe responses are ignored while its agent is unresponsive

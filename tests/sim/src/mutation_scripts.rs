@@ -46,7 +46,7 @@ pub fn script_for(mutation: Mutation) -> Option<Script> {
         IgnoreData | ShareData => services::replace_slow_writer,
         CallMovedEarly | WriteOn => services::interrupt_move,
         ForgetContainer => nodes::kill_agent_repeatedly,
-        ForgetDeparture => nodes::restart_slowly,
+        LoseRestartNotice => nodes::restart_slowly,
         LeaveAtOnce => nodes::leave,
         IgnoreHostAnswers => nodes::pause_agent,
         HoldNobody => nodes::fail_switch,

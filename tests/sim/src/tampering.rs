@@ -260,7 +260,7 @@ impl World {
         if self.mutator.is_active(Mutation::RegisterNothing) {
             registration.statuses.clear();
         }
-        if self.mutator.is_active(Mutation::ForgetDeparture) {
+        if self.mutator.is_active(Mutation::LoseRestartNotice) {
             registration.shutdown_notice = None;
         }
         if self.mutator.is_active(Mutation::ClaimMemory) {
@@ -277,7 +277,7 @@ impl World {
             return None;
         }
         if let AgentMessage::Heartbeat { shutdown_notice, .. } = &mut message
-            && self.mutator.is_active(Mutation::ForgetDeparture)
+            && self.mutator.is_active(Mutation::LoseRestartNotice)
         {
             *shutdown_notice = None;
         }
