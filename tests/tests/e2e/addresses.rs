@@ -156,6 +156,7 @@ fn a_clone_of_a_running_node_is_reported_and_can_join_as_a_new_node() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_single_manager_notifies_its_workers_of_its_new_address() {
     let mut cluster = start(1);
     let laptop = Laptop::connect(&cluster, "admin", "admin");

@@ -19,6 +19,7 @@ const LOG_VALIDATING: &str = "Attempting to validate w/ HTTP";
 const LOG_ISSUED: &str = "Issued certificate serial";
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_leader_killed_during_an_order_causes_no_second_certificate() {
     let Some((mut cluster, pebble)) = cluster_with_pebble() else { return };
     let leader = cluster.leader(1).unwrap();

@@ -385,6 +385,7 @@ fn a_node_whose_certificate_expired_while_it_was_off_rejoins_with_a_token() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn managers_whose_certificates_expired_while_they_were_off_recover_automatically() {
     let mut cluster = Cluster::with_managers(3, 3).with_demo();
     cluster.ctl_ok("service create --name web --replicas 3 demo:1");

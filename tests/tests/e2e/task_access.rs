@@ -239,6 +239,7 @@ fn assert_counters_survive(replicas: usize) {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn access_sessions_open_during_a_leader_change() {
     let mut cluster = cluster();
     let leader = cluster.wait_leader(1);
@@ -269,6 +270,7 @@ fn access_sessions_open_during_a_leader_change() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_session_reports_a_dead_daemon_and_its_task_keeps_running() {
     let mut cluster = cluster();
     let tasks = cluster.running("web");

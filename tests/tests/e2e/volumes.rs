@@ -181,6 +181,7 @@ fn a_volume_moves_while_its_service_writes_and_nothing_is_lost() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_move_survives_agent_restarts_on_both_nodes() {
     let mut cluster = Cluster::with_managers(3, 3).with_busybox();
     let owner = create_writer(&cluster);
@@ -339,6 +340,7 @@ fn mounts_take_the_options_of_compose_files() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn managers_restored_from_before_a_move_do_not_use_an_empty_volume() {
     let mut cluster = Cluster::start(3);
     let image = busybox_image("busybox:1").write(cluster.directory()).display().to_string();

@@ -129,6 +129,7 @@ fn check_background(sh: &Shell) {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_leader_change_causes_no_container_events() {
     let Some((mut cluster, sh)) = start(Options { nodes: 4, managers: 3, ..Options::default() }) else {
         return;

@@ -12,7 +12,13 @@ use super::{change_summary, config, deploy, deploy_and_wait, running_ids, shop, 
 /// Checks for 1,000 random changes that the dry run predicts what the deployment does.
 #[test]
 fn dry_run_predicts_which_tasks_are_replaced() {
-    (207..217).for_each(plan_and_deploy);
+    (207..210).for_each(plan_and_deploy);
+}
+
+#[test]
+#[ignore = "long; run tools/test --all long"]
+fn dry_run_predicts_the_replacements_of_more_stacks() {
+    (210..217).for_each(plan_and_deploy);
 }
 
 fn plan_and_deploy(seed: u64) {
