@@ -93,7 +93,8 @@ pub use stack_config::{ConfigArgs, ConfigSectionArgs, ModelFormat};
 pub use token::{CreateTokenArgs, OperatorTokenArgs, SetScopeArgs, TokenCommand};
 pub use ui::UiArgs;
 pub use up::{
-    CreateArgs, DownArgs, ForegroundArgs, RemovedImages, ScaleArgs, TransientServices, UpArgs, UpOptions,
+    CreateArgs, DownArgs, ForegroundArgs, RemovedImages, RunTarget, ScaleArgs, TransientServices, UpArgs,
+    UpOptions,
 };
 pub use volume::{
     BackupArgs, PruneArgs, S3Args, TrashArgs, TrashSelection, UndoArgs, VolumeCommand, VolumeRestoreArgs,

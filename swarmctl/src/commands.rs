@@ -64,7 +64,7 @@ use crate::deploy::refresh;
 use crate::failure::{Failure, Result};
 use crate::image_build::dry_run;
 use crate::output::{Format, Row, print};
-use crate::services::{control, stop_timeout};
+use crate::services::stop_timeout;
 use crate::ssh::tunnel;
 
 /// Runs a canonical command. An error holds the message for the operator and the exit code.
@@ -194,7 +194,7 @@ async fn dispatch(client: &Client, mut command: Command, place: &SelectedCluster
         Command::Stop(StopArgs { stop, target }) => {
             stop_timeout::stop(client, &target.services, stop, &target.wait).await?
         }
-        Command::Start(args) => control::start(client, &args.services, &args.wait).await?,
+        Command::Start(args) => refresh::start(client, &args.services, &args.wait).await?,
         Command::Kill(KillArgs { signal, target }) => {
             refresh::kill(client, &ProjectArgs::default(), &target.services, &signal, &target.wait).await?;
         }

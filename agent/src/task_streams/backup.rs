@@ -57,7 +57,7 @@ pub async fn back_up(
     send_started(node, &name, &outbound).await;
     let work = async {
         if let Some(path) = host_path {
-            check_attached(node, name.clone(), path).await?;
+            check_attached(node, name.clone(), path, request.keep).await?;
         }
         if let (Some(task), Some(before)) = (task, request.before) {
             run_pre_backup_command(node, task, before).await?;
@@ -177,12 +177,16 @@ async fn run_until_disconnect(
 }
 
 /// Fails if the directory at the host path is not the one that the volume's services were started with, unless
-/// they are stopped and the user has put other data there.
-async fn check_attached(node: &StreamContext, volume: String, path: PathBuf) -> io::Result<()> {
+/// they are stopped and the user has put other data there. A backup with a number to `keep` has no such exception,
+/// because it deletes older backups.
+async fn check_attached(node: &StreamContext, volume: String, path: PathBuf, keep: u32) -> io::Result<()> {
     let (tasks, executor) = (node.queries.running_tasks().await, node.executor.clone());
     let find = move || {
         let users = tasks.iter().filter(|it| it.volume_sources.contains_key(&volume));
-        if users.clone().next().is_none() && executor.volumes()?.is_filled_by_user(&volume, &path) {
+        if keep == 0
+            && users.clone().next().is_none()
+            && executor.volumes()?.is_filled_by_user(&volume, &path)
+        {
             return None;
         }
         let mut detached =

@@ -2,7 +2,7 @@
 //! new one, and would otherwise look healthy while backups of that directory push out the good ones.
 //!
 //! Users replace directories on purpose too, so every start that is not an automatic restart accepts the present one.
-//! While nothing runs, a backup accepts a replacement that the user has filled.
+//! While nothing runs, a manual backup accepts a replacement that the user has filled.
 //! These calls block on the host path.
 
 use std::fs;

@@ -129,6 +129,13 @@ impl TransientServices {
     }
 }
 
+/// The service of `compose run`. It is translated with its dependencies, but is not deployed.
+#[derive(Debug, Clone)]
+pub struct RunTarget {
+    pub service: String,
+    pub with_dependencies: bool,
+}
+
 /// The options of `up` that change a deployment. `stack deploy` does not have them.
 #[derive(Debug, Default)]
 pub struct UpOptions {
@@ -139,6 +146,7 @@ pub struct UpOptions {
     /// Whether the exit of a container ends the command.
     pub expects_exits: bool,
     pub transient: TransientServices,
+    pub run_target: Option<RunTarget>,
     /// The services that `--exit-code-from` and `--attach` name, with the flag.
     pub named_services: Vec<(&'static str, String)>,
     pub stop_timeout: StopTimeout,

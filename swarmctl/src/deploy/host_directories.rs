@@ -106,7 +106,7 @@ pub async fn translate(
     context.host_paths = host_paths;
     let mut stack = Stack::new(project, &context).map_err(project::to_failure)?;
     actions.missing_dirs = assign_host_paths(&mut stack, directories, &checkout);
-    actions.conversion = Conversion { mounts, local_node: node.map(|it| it.id.clone()) };
+    actions.conversion = Conversion::new(mounts, node, stack_args);
     stack.notes.extend(notes);
     stack.project = draft.project;
     stack.project.files.extend(node.iter().flat_map(|_| record::compose_files(&project.application)));
@@ -376,13 +376,21 @@ impl HostPathPlanner<'_> {
     ) -> Result<bool> {
         let Some(old) = &volume.directory else { return Ok(false) };
         let is_running = volume.services.iter().any(|service| self.cluster.is_started(service));
-        // Each job has its own checkout, so the files of an earlier job are not missed.
         if volume.labels.is_transient() && !is_running {
+            lost_data::warn_of_new_checkout(&new.path, path, &old.path);
             return Ok(*old != new.into());
         }
         let since = UNIX_EPOCH
             + Duration::from_micros(volume.directory_since.max(volume.meta.map_or(0, |it| it.created_at)));
-        lost_data::check_path_change(&new.path, path, (&old.path, since), self.mode == ProjectFiles::Direct)?;
+        let is_forced = self.mode == ProjectFiles::Direct;
+        lost_data::check_path_change(&new.path, path, (&old.path, since), is_forced).map_err(|failure| {
+            match volume.labels.is_transient() {
+                true => failure
+                    .cause("a service still runs on the checkout of an earlier CI job; nothing was changed")
+                    .hint("to give that service a volume, run a plain deployment first: swarmctl up"),
+                false => failure,
+            }
+        })?;
         if matches!(Path::new(&new.path).try_exists(), Ok(false)) {
             lost_data::check_missing_directory(&new.path, path, volume, is_running)?;
         }

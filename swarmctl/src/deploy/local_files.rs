@@ -162,7 +162,7 @@ fn is_database(path: &Path) -> bool {
         && &magic == b"SQLite format 3\0"
 }
 
-fn git_files(directory: &str, flags: &[&str]) -> io::Result<Vec<String>> {
+pub(super) fn git_files(directory: &str, flags: &[&str]) -> io::Result<Vec<String>> {
     let mut git = Command::new("git");
     // With `core.fsmonitor`, a repository could run any program. The rest makes the result the same for every user.
     let settings = ["core.fsmonitor=false", "core.excludesFile=/dev/null", "safe.directory=*"];

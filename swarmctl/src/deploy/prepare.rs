@@ -58,9 +58,16 @@ pub async fn prepare(
 ) -> Result<PreparedDeployment> {
     let project = open_for_deployment(client, stack_args, services).await?;
     let current_preview = preview::check(client, &project).await?;
+    let recovered = match purpose {
+        BuildPurpose::Deployment if project.preview.is_none() => {
+            seed_volumes::pending_copies::recover(client, &project.project_name).await?
+        }
+        BuildPurpose::Deployment | BuildPurpose::Plan(_) | BuildPurpose::Store => Vec::new(),
+    };
     let mut volumes = seed_volumes::list_volumes(client).await?;
-    let (mut stack, host_paths) =
+    let (mut stack, mut host_paths) =
         host_directories::translate(client, &project, &mut volumes, stack_args).await?;
+    host_paths.conversion.recovered = recovered;
     add_origin_labels(&mut stack, &name_clash::check_origin(client, &project, &volumes).await?);
     run_mounts::check(client, &stack_args.project.run_mounts, &project, &stack, &volumes).await?;
     seed_volumes::check_external(&stack, &volumes)?;

@@ -39,6 +39,7 @@ pub async fn before_restart(
     names: &[String],
     wait: &WaitArgs,
 ) -> Result<Vec<String>> {
+    warn_of_transient_mounts(client, names).await;
     let RefreshOutcome { replaced_services, uploads } = refresh(client, project, names, wait).await?;
     replaced_services.iter().for_each(|name| println!("{name}"));
     // Only warn if the new files do not arrive: the task may be hung, and the restart must still go ahead.
@@ -46,6 +47,26 @@ pub async fn before_restart(
         eprintln!("warning: {}", failure.to_one_line());
     }
     Ok(names_except(names, &replaced_services))
+}
+
+pub async fn start(client: &Client, names: &[String], wait: &WaitArgs) -> Result<()> {
+    warn_of_transient_mounts(client, names).await;
+    control::start(client, names, wait).await
+}
+
+/// Warns if services are about to run on a CI job's checkout. Only a deployment converts such a mount.
+pub async fn warn_of_transient_mounts(client: &Client, names: &[String]) {
+    for volume in seed_volumes::list_volumes(client).await.unwrap_or_default().values() {
+        if let Some(directory) = local_files::transient_directory(volume)
+            && let Some(service) = volume.services.iter().find(|it| names.contains(it))
+        {
+            eprintln!(
+                "warning: {service} keeps its data in {}, which is lost with that CI job's checkout; to copy the \
+                 data to a volume: swarmctl up",
+                directory.path
+            );
+        }
+    }
 }
 
 /// Sends `signal` to the named services. SIGHUP is sent only after their tasks have the refreshed files.

@@ -7,6 +7,8 @@ mod detect;
 pub mod edits;
 pub mod inherit;
 mod mirror;
+pub mod outputs;
+pub mod pending_copies;
 mod record;
 mod snapshot;
 mod stamp;

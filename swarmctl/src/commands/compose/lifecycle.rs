@@ -45,6 +45,7 @@ pub async fn start(
 ) -> Result<()> {
     let deployed = select(client, project, &args.services).await?.with_dependencies();
     let (state, mut names) = (&deployed.state, deployed.full_names()?);
+    refresh::warn_of_transient_mounts(client, &names).await;
     if !project.mode.is_exact() {
         return control::start_with(client, &names, policy, &args.wait).await;
     }

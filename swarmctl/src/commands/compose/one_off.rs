@@ -8,8 +8,8 @@ use swarm_model::{DockerContainer, Stack, SystemFields, empty_values};
 use swarm_proto::v1;
 
 use crate::cli::{
-    ComposeRunArgs, ImageArgs, ProjectArgs, ProjectFiles, StackSpecArgs, TransientServices, UpOptions,
-    WaitArgs,
+    ComposeRunArgs, ImageArgs, ProjectArgs, ProjectFiles, RunTarget, StackSpecArgs, TransientServices,
+    UpOptions, WaitArgs,
 };
 use crate::client::Client;
 use crate::commands::run::{RunOptions, run_once};
@@ -38,9 +38,11 @@ pub async fn run(client: &Client, project: ProjectArgs, args: &ComposeRunArgs) -
         (false, true) => TransientServices::All,
         (false, false) => TransientServices::One(name.clone()),
     };
+    let run_target = Some(RunTarget { service: name.clone(), with_dependencies: !args.no_deps });
+    let no_deps = args.no_deps && mode.is_exact();
     let stack_args = StackSpecArgs {
         project: ProjectArgs { run_mounts, ..project },
-        up: UpOptions { no_deps: args.no_deps && mode.is_exact(), transient, ..UpOptions::default() },
+        up: UpOptions { no_deps, transient, run_target, ..UpOptions::default() },
         images: ImageArgs { build: args.build, pull: args.pull, ..ImageArgs::default() },
         secrets: args.secrets.clone(),
         project_files,

@@ -33,6 +33,7 @@ pub async fn run(client: &Client, args: UpArgs) -> Result<ExitCode> {
         } else {
             TransientServices::None
         },
+        run_target: None,
         named_services: awaited
             .chain(foreground.attach.iter().map(|name| ("--attach", name.clone())))
             .collect(),

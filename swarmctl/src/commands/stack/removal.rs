@@ -39,6 +39,9 @@ pub async fn down(client: &Client, name: &str, args: &DownArgs) -> Result<()> {
         None if args.wait.quiet => {}
         None => eprintln!("stack {name} is not deployed"),
     }
+    if args.project_volumes {
+        seed_volumes::pending_copies::clear(client, name).await?;
+    }
     let mut copies =
         if args.project.preview.is_none() { project_volumes(client, name).await? } else { Vec::new() };
     for volume in copies.extract_if(.., |it| args.project_volumes && check_unused(it, &[])) {
@@ -65,11 +68,10 @@ pub async fn project_volumes(client: &Client, stack: &str) -> Result<Vec<v1::Vol
 }
 
 pub fn print_project_volumes_hint(kept: &[v1::Volume]) {
-    let copies = kept.iter().filter(|it| it.directory.is_none());
-    let paths: Vec<&str> = copies.filter_map(|it| Some(it.labels.project_path()?.as_str())).collect();
+    let paths: Vec<&str> = kept.iter().filter_map(|it| Some(it.labels.project_path()?.as_str())).collect();
     if !paths.is_empty() {
         eprintln!(
-            "note: the next up reuses the data of {}; to remove it too, add --project-volumes",
+            "note: the next up reuses the data of {}; to start without it, add --project-volumes",
             paths.join(", ")
         );
     }

@@ -94,6 +94,16 @@ pub fn is_placeholder(path: &str) -> bool {
         .map_or_else(|error| error.kind() == io::ErrorKind::NotFound, |mut entries| entries.all(is_marker))
 }
 
+/// Warns if a transient mount leaves files in the `old` directory. That is no error, as each job has its own checkout.
+pub fn warn_of_new_checkout(source: &str, path: &ProjectPath, old: &str) {
+    if source != old && path.is_written && !is_placeholder(old) {
+        eprintln!(
+            "warning: {} is now mounted from this checkout; the files that containers wrote to {old} stay there",
+            path.display_path
+        );
+    }
+}
+
 /// Fails if the project is deployed from a new directory while the path's data is still in the `old` one, which
 /// services have mounted `since` that time.
 pub fn check_path_change(

@@ -117,9 +117,14 @@ fn is_outdated(current: &v1::Volume, desired: &v1::CreateVolumeRequest) -> bool 
     is_empty && is_untouched && current.labels.upload_digest() != desired.labels.upload_digest()
 }
 
-/// Removes and recreates an empty volume. Creation is retried until the nodes have deleted the old volume.
+/// Removes and recreates an empty volume.
 async fn recreate_volume(client: &Client, volume: v1::CreateVolumeRequest) -> Result<()> {
     client.volumes().remove(v1::RemoveVolumeRequest { name: volume.name.clone(), undo: None }).await?;
+    create_after_deletion(client, volume).await
+}
+
+/// Retries the creation until the nodes have deleted the old volume of that name.
+pub(super) async fn create_after_deletion(client: &Client, volume: v1::CreateVolumeRequest) -> Result<()> {
     let deadline = Instant::now() + DELETION_TIMEOUT;
     loop {
         match client.volumes().create(volume.clone()).await {

@@ -123,7 +123,76 @@ fn check_reset(cluster: &Cluster) {
     project.write("data/base/.gitkeep", "");
     project.run(1, &backup).assert_error("was replaced");
     project.write("data/base/rows", "1");
+    project.run(1, &format!("{backup} --every 1h")).assert_error("was replaced");
     project.run(0, &backup);
     project.run(0, "down -v --project-volumes");
     assert!(project.has("data/base/rows"));
+}
+
+#[test]
+fn a_conversion_loses_nothing_silently() {
+    let cluster = Cluster::with(Options { nodes: 1, ..Options::default() }).with_busybox();
+    check_running_service(&cluster);
+    check_failed_import(&cluster);
+    check_abandoned_data(&cluster);
+    check_edits(&cluster);
+    check_shared_owner(&cluster);
+    cluster.finish();
+}
+
+fn check_running_service(cluster: &Cluster) {
+    let checkout = |directory| Checkout::new(cluster, directory, DATA, "command: 'true'");
+    let job = checkout("live/1");
+    job.run(0, "compose up --exit-code-from test db test");
+    job.run(0, "compose start db").assert_stderr("to a volume: swarmctl up");
+    job.run(0, "compose exec -T db touch /data/rows");
+    job.run(0, &format!("volume backup live.data --to {} --every 1h", cluster.path("")));
+    job.run(1, "compose run -d db").assert_stderr("still uses the checkout");
+    checkout("live/2").run(1, "compose run --rm db true").assert_stderr("first: swarmctl up");
+    let mut up = cluster.ctl_command(1, "up");
+    up.env_remove("SWARMCTL_PROJECT_FILES").env("TMPDIR", "/nonexistent").current_dir(&job.root);
+    Output::of(&mut up).assert_exit(1, "TMPDIR");
+    assert_eq!(job.data(), "rows\n");
+    job.run(0, "up");
+    assert!(job.run(0, "volume backups").stdout.contains("live.data"));
+}
+
+fn check_failed_import(cluster: &Cluster) {
+    Checkout::new(cluster, "retry/1", DATA, DATA).run(0, "compose run --rm test touch /data/rows");
+    let failing = Checkout::new(cluster, "retry/2", DATA, DATA);
+    let nowhere = "services: {db: {deploy: {placement: {constraints: [node.labels.disk==none]}}}}";
+    failing.write("compose.override.yaml", nowhere);
+    failing.run(1, "up").assert_stderr("the data is still in");
+    let job = Checkout::new(cluster, "retry/3", DATA, DATA);
+    job.run(0, "up");
+    assert_eq!(job.data(), "rows\n");
+    assert!(!job.run(0, "config ls").stdout.contains("pending-copies"));
+}
+
+fn check_abandoned_data(cluster: &Cluster) {
+    let run = |directory, line| Checkout::new(cluster, directory, DATA, DATA).run(0, line);
+    run("gone/1", "compose run --rm test touch /data/rows");
+    run("gone/2", "compose run --rm test touch /data/rows").assert_stderr("gone/1/data stay there");
+    run("gone/2", "down -v").assert_stderr("--project-volumes");
+    run("gone/3", "up").assert_stderr("no longer exists");
+}
+
+fn check_edits(cluster: &Cluster) {
+    let job = Checkout::new(cluster, "edit/1", DATA, DATA);
+    job.run(0, "compose run --rm test true");
+    job.run(0, "down");
+    for text in ["1", "2"] {
+        job.write("data/seed", text);
+        job.run(0, "up");
+        assert_eq!(job.run(0, "compose exec -T db cat /data/seed").stdout, text);
+    }
+}
+
+fn check_shared_owner(cluster: &Cluster) {
+    let job = Checkout::new(cluster, "owner/1", DATA, DATA);
+    job.write("image/Dockerfile", "FROM busybox:1\nRUN mkdir /own && busybox chown 70:71 /own\n");
+    let db = format!("db: {{build: image, {FAST_DEPLOY_KEYS}, volumes: ['shared:/own']}}");
+    let test = "test: {image: 'busybox:1', volumes: ['./out:/out', 'shared:/own'], depends_on: [db]}";
+    job.write("compose.yaml", &format!("name: owner\nvolumes: {{shared: }}\nservices: {{{db}, {test}}}\n"));
+    assert!(job.run(0, "compose run --rm test busybox stat -c %u:%g /own").stdout.ends_with("70:71\n"));
 }
