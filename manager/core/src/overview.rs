@@ -207,7 +207,9 @@ impl OverviewCache {
             nodes,
         };
         let is_unresponsive = |node: &&NodeOverview| {
-            let is_stale = view.observed.fleet.report_stale_at(node.view.node.id).is_some_and(|at| at <= now);
+            let (fleet, id) = (&view.observed.fleet, node.view.node.id);
+            let is_stale =
+                fleet.report_stale_at(id).is_some_and(|at| at <= now) || fleet.is_late_on_slow_link(id, now);
             is_stale && node.view.state == swarm_model::NodeState::Ready
         };
         let unresponsive = overview.nodes.iter().filter(is_unresponsive).count();

@@ -63,6 +63,10 @@ pub(super) fn node_problem(
         NodeState::Ready if fleet.liveness(node.id) != Liveness::Responsive => {
             Some(new("silent", now, message, vec![start()]))
         }
+        NodeState::Ready if fleet.is_late_on_slow_link(node.id, now) => {
+            let cause = "the node is not sending heartbeats; its link was slow, so it is not marked down yet";
+            Some(new("silent", now, cause.to_owned(), vec![start()]))
+        }
         NodeState::Ready if overview.view.manager_status == Some(ManagerStatus::Unreachable) => {
             let cause = format!(
                 "this manager is not responding to the leader, so it does not count towards the \

@@ -12,6 +12,8 @@ use super::{Fleet, Liveness, SessionId};
 const ROUND_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of nodes that probe an unresponsive host, in addition to the leader's node.
 const EXTRA_PROBERS: usize = 2;
+/// How long a node on a slow link may send nothing before `status` reports it. An outage must show within 15 s.
+const SLOW_LINK_REPORT_DELAY: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Prober {
@@ -88,6 +90,15 @@ impl Fleet {
         if let Some(member) = self.members.get_mut(&node) {
             member.slow_link_until = member.last_contact + swarm_model::NodeLossTimeouts::SLOW_LINK_PERIOD;
         }
+    }
+
+    /// Whether the node's heartbeats have stopped, and only its slow link keeps the node [`Liveness::Responsive`].
+    pub fn is_late_on_slow_link(&self, node: NodeId, now: Timestamp) -> bool {
+        self.members.get(&node).is_some_and(|it| {
+            it.last_contact < it.slow_link_until
+                && it.downtime.is_none()
+                && now.since(it.last_contact) >= SLOW_LINK_REPORT_DELAY.max(self.loss_policy.host)
+        })
     }
 
     pub fn set_reports_failed_probes(&mut self, node: NodeId, reports: bool) {

@@ -562,3 +562,16 @@ fn a_host_on_a_slow_link_gets_the_longer_timeout() {
         assert_eq!(cluster.lost.iter().map(|it| it.0).collect::<Vec<_>>(), expected);
     }
 }
+
+#[test]
+fn a_host_on_a_slow_link_is_reported_before_it_is_lost() {
+    let mut cluster = TestCluster::new(7);
+    cluster.run_to(2_000);
+    [2, 3].into_iter().for_each(|number| cluster.fleet.record_slow_link(node(number)));
+    cluster.dead_hosts = [2].into();
+    for (end, expected) in [(11_000, [false, false]), (12_500, [true, false])] {
+        cluster.run_to(end);
+        assert_eq!([2, 3].map(|it| cluster.fleet.is_late_on_slow_link(node(it), at(end))), expected);
+    }
+    assert_eq!(cluster.lost(), [0; 0]);
+}
