@@ -130,7 +130,11 @@ async fn build_and_plan(
     request.unmount_volumes.extend(conversion.mounts.iter().map(|it| it.name.clone()));
     if is_deployment && !conversion.mounts.is_empty() {
         let (mut stack, mut request) = (stack.clone(), request.clone());
-        request::dry_run(client, &mut stack, &mut request, stack_args.images.pull, &volumes).await?;
+        let trial =
+            request::dry_run(client, &mut stack, &mut request, stack_args.images.pull, &volumes).await?;
+        if let Some(target) = &stack_args.up.run_target {
+            check_run_changes(&target.service, &request, &trial.changes)?;
+        }
         conversion.run(client, &workspace, &stack, &request.spec.unwrap_or_default(), &mut volumes).await?;
     }
     let response = plan(client, stack_args, &mut stack, &mut request, &volumes).await?;
@@ -170,6 +174,26 @@ async fn build_and_plan(
         preview: project.preview,
         data_copy,
     })
+}
+
+/// Rejects `compose run` if its deployment would change a service that `request` does not list.
+pub(super) fn check_run_changes(
+    service: &str,
+    request: &v1::DeployStackRequest,
+    changes: &[v1::Change],
+) -> Result<()> {
+    let dependencies = request.spec.as_ref().map_or(&[][..], |spec| &spec.services);
+    let is_other = |change: &&v1::Change| {
+        change.kind == "service" && dependencies.iter().all(|dependency| dependency.name != change.name)
+    };
+    if let Some(change) = changes.iter().find(is_other) {
+        let what = format!(
+            "cannot run {service}: the Compose project has undeployed changes that would also update the service {}; deploy those changes first",
+            change.name
+        );
+        return Err(Failure::failed(what).hint("swarmctl up"));
+    }
+    Ok(())
 }
 
 /// Completes `request`, and returns the result of its dry run.

@@ -49,17 +49,7 @@ pub async fn deploy_prerequisites(
     let v1::DeployStackResponse { changes, warnings, .. } =
         client.stacks().deploy(request.clone()).await?.into_inner();
     warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-    let dependencies = request.spec.as_ref().map_or(&[][..], |spec| &spec.services);
-    let is_other = |change: &&v1::Change| {
-        change.kind == "service" && dependencies.iter().all(|dependency| dependency.name != change.name)
-    };
-    if let Some(change) = changes.iter().find(is_other) {
-        let what = format!(
-            "cannot run {service}: the Compose project has undeployed changes that would also update the service {}; deploy those changes first",
-            change.name
-        );
-        return Err(Failure::failed(what).hint("swarmctl up"));
-    }
+    super::prepare::check_run_changes(service, &request, &changes)?;
     seed_volumes::fill_volumes(client, &full_spec, volume_seeds, wait.quiet).await?;
     if with_dependencies {
         seed_volumes::place_shared_volumes(client, &full_spec).await?;

@@ -129,11 +129,17 @@ async fn has_entry(client: &Client, volume: &v1::Volume, counts: fn(u64) -> bool
     // If the first upload was interrupted, the node has no directory and rejects the export. That counts as empty.
     let is_ready =
         |copy: &v1::VolumeCopy| copy.node_id == volume.owner_id && copy.node_state() == v1::NodeState::Ready;
+    // A conversion abandons an empty transient mount, so a directory that is merely unreadable must not count.
+    let is_absent = |failure: &Failure| {
+        failure.code == FailureCode::Failed
+            && volume.copies.iter().any(is_ready)
+            && (super::local_files::transient_directory(volume).is_none()
+                || failure.to_one_line().contains("(os error 2)"))
+    };
     match read.await {
-        Ok(()) => Ok(found.try_recv().is_ok()),
-        Err(failure) if failure.code == FailureCode::Failed && volume.copies.iter().any(is_ready) => {
-            Ok(found.try_recv().is_ok())
-        }
+        _ if found.try_recv().is_ok() => Ok(true),
+        Ok(()) => Ok(false),
+        Err(failure) if is_absent(&failure) => Ok(false),
         Err(failure) => Err(failure.with_subject(&format!("volume {}", volume.name))),
     }
 }

@@ -69,9 +69,11 @@ pub async fn project_volumes(client: &Client, stack: &str) -> Result<Vec<v1::Vol
 
 pub fn print_project_volumes_hint(kept: &[v1::Volume]) {
     let paths: Vec<&str> = kept.iter().filter_map(|it| Some(it.labels.project_path()?.as_str())).collect();
+    let is_in_checkout = kept.iter().any(|it| it.directory.is_some());
+    let also = if is_in_checkout { " and use a fresh checkout" } else { "" };
     if !paths.is_empty() {
         eprintln!(
-            "note: the next up reuses the data of {}; to start without it, add --project-volumes",
+            "note: the next up reuses the data of {}; to start without it, add --project-volumes{also}",
             paths.join(", ")
         );
     }

@@ -70,6 +70,8 @@ impl Conversion {
             // Scheduled backups of other data would push out the backups of the directory.
             if manual_schedule(volume).is_some() && inherited.iter().all(|it| it.source.volume != *name) {
                 pending_copies::warn_of_lost_schedule(name, "the data that was backed up is not copied");
+            } else if volume.backups.as_ref().is_some_and(|it| it.is_paused && it.declared_by.is_empty()) {
+                pending_copies::warn_of_lost_schedule(name, "the schedule was paused");
             }
         }
         seed_volumes::await_deletions(client, stack, volumes).await?;
@@ -151,7 +153,8 @@ impl Conversion {
         Ok(volume.directory_since..=end.unwrap_or(u64::MAX))
     }
 
-    /// Returns the data for the volume that replaces `volume`. The files of a newer checkout take precedence.
+    /// Returns the data for the volume that replaces `volume`. The files of a newer checkout take precedence,
+    /// unless the copy had already begun.
     async fn read(
         &self,
         client: &Client,
@@ -162,11 +165,12 @@ impl Conversion {
         let Some(old) = &volume.directory else { return Ok(None) };
         let is_mounted_path =
             |source: &String| *source == old.path && self.local_node.as_ref() == Some(&old.node_id);
+        let is_resumed = self.recovered.iter().any(|it| it.volume == volume.name);
         if let Some(desired) = stack.volumes.get(&volume.name).filter(|it| it.host_path.is_none())
             && desired
                 .seed_path
                 .as_ref()
-                .is_none_or(|it| is_mounted_path(it) || lost_data::is_placeholder(it))
+                .is_none_or(|it| is_resumed || is_mounted_path(it) || lost_data::is_placeholder(it))
         {
             let created = std::fs::metadata(&old.path).and_then(|it| it.created()).ok();
             let created = created.and_then(|at| at.duration_since(UNIX_EPOCH).ok());

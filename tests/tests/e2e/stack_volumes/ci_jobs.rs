@@ -134,6 +134,8 @@ fn a_conversion_loses_nothing_silently() {
     let cluster = Cluster::with(Options { nodes: 1, ..Options::default() }).with_busybox();
     check_running_service(&cluster);
     check_failed_import(&cluster);
+    check_unreadable_directory(&cluster);
+    check_refused_run(&cluster);
     check_abandoned_data(&cluster);
     check_edits(&cluster);
     check_shared_owner(&cluster);
@@ -164,9 +166,35 @@ fn check_failed_import(cluster: &Cluster) {
     failing.write("compose.override.yaml", nowhere);
     failing.run(1, "up").assert_stderr("the data is still in");
     let job = Checkout::new(cluster, "retry/3", DATA, DATA);
+    job.write("data/seed", "");
     job.run(0, "up");
     assert_eq!(job.data(), "rows\n");
     assert!(!job.run(0, "config ls").stdout.contains("pending-copies"));
+}
+
+fn check_unreadable_directory(cluster: &Cluster) {
+    let first = Checkout::new(cluster, "unread/1", DATA, DATA);
+    first.run(0, "compose run --rm test touch /data/rows");
+    let (data, aside) = (first.root.join("data"), first.root.join("aside"));
+    fs::rename(&data, &aside).and_then(|()| std::os::unix::fs::symlink("data", &data)).unwrap();
+    let job = Checkout::new(cluster, "unread/2", DATA, DATA);
+    job.run(1, "up").assert_stderr("cannot open");
+    fs::remove_file(&data).and_then(|()| fs::rename(&aside, &data)).unwrap();
+    job.run(0, "up");
+    assert_eq!(job.data(), "rows\n");
+}
+
+fn check_refused_run(cluster: &Cluster) {
+    let test = format!("command: touch /data/rows, depends_on: [db], secrets: [key], {DATA}");
+    let job = Checkout::new(cluster, "refused/1", DATA, &test);
+    let other = format!("other: {{image: 'busybox:1', secrets: [key], {FAST_DEPLOY_KEYS}}}");
+    job.write("compose.override.yaml", &format!("services: {{{other}}}\nsecrets: {{key: {{file: key}}}}"));
+    job.write("key", "1");
+    job.run(0, "compose up --exit-code-from test test other");
+    job.run(0, "compose start db other");
+    job.write("key", "2");
+    job.run(1, "compose run --rm test").assert_stderr("undeployed changes");
+    assert_eq!(job.data(), "rows\n");
 }
 
 fn check_abandoned_data(cluster: &Cluster) {
