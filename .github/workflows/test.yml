@@ -39,6 +39,8 @@ jobs:
         with:
           init-shell: none
       - run: .ci/run ${{ inputs.all && '--all' || '' }}
+        # Below the job's limit, so that the logs are uploaded after a timeout.
+        timeout-minutes: 345
       - if: failure() && inputs.all
         uses: actions/upload-artifact@v4
         with:
