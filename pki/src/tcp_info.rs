@@ -9,6 +9,8 @@ pub(crate) struct TcpInfo {
     /// The smoothed round-trip time, and its mean deviation.
     pub round_trip: Duration,
     pub deviation: Duration,
+    /// The shortest recent round trip of a single packet.
+    pub min_round_trip: Duration,
     pub unacknowledged_segments: u32,
     pub since_acknowledgement: Duration,
 }
@@ -34,6 +36,7 @@ impl TcpInfo {
         (result == 0).then(|| Self {
             round_trip: Duration::from_micros(info.tcpi_rtt.into()),
             deviation: Duration::from_micros(info.tcpi_rttvar.into()),
+            min_round_trip: Duration::from_micros(info.tcpi_min_rtt.into()),
             unacknowledged_segments: info.tcpi_unacked,
             since_acknowledgement: Duration::from_millis(info.tcpi_last_ack_recv.into()),
         })

@@ -61,8 +61,11 @@ impl Liveness {
             let fastest = *self
                 .fastest_round_trip
                 .insert(info.round_trip.min(self.fastest_round_trip.unwrap_or(Duration::MAX)));
+            // The estimate starts at the time of the handshake, which may include a wait for ARP, and falls only slowly.
+            let is_settling = info.round_trip == fastest && info.min_round_trip < SLOW_QUEUE_DELAY / 4;
             // The deviation reacts first. It starts at half of the round-trip time, also on a long but fast link.
-            self.is_slow = info.round_trip > SLOW_QUEUE_DELAY / 4
+            self.is_slow = !is_settling
+                && info.round_trip > SLOW_QUEUE_DELAY / 4
                 && info.round_trip + info.deviation * 4
                     > fastest.min(SLOW_QUEUE_DELAY) * 3 + SLOW_QUEUE_DELAY;
             if info.unacknowledged_segments > IDLE_SEGMENTS && info.since_acknowledgement < CHECK_INTERVAL {
@@ -177,6 +180,16 @@ mod tests {
     use super::*;
 
     #[test]
+    fn one_slow_handshake_is_no_slow_link() {
+        let (mut liveness, millis) = (Liveness::default(), Duration::from_millis);
+        for (round_trip, is_slow) in [(700, false), (700, false), (540, false), (310, false), (600, true)] {
+            let (round_trip, deviation, min_round_trip) = (millis(round_trip), millis(400), millis(1));
+            liveness.check(Some(TcpInfo { round_trip, deviation, min_round_trip, ..TcpInfo::default() }));
+            assert_eq!(liveness.is_slow, is_slow, "{round_trip:?}");
+        }
+    }
+
+    #[test]
     fn only_queueing_or_acknowledged_data_extends_the_wait_for_a_silent_peer() {
         // The first and the current round trip, its deviation, the segments in flight, the last acknowledgement.
         for (case, [first, round_trip, deviation, segments, since], seconds) in [
@@ -192,6 +205,7 @@ mod tests {
             let info = TcpInfo {
                 round_trip: millis(round_trip),
                 deviation: millis(deviation),
+                min_round_trip: millis(first),
                 unacknowledged_segments: segments,
                 since_acknowledgement: millis(since),
             };
