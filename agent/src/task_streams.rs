@@ -14,6 +14,7 @@ mod import;
 mod port_forward;
 mod relay;
 mod stats;
+mod stored_copy;
 mod volume;
 
 use std::sync::Arc;
@@ -137,6 +138,9 @@ impl StreamContext {
             let data = import::DataAccess { executor, source: call.source, rules, hold: hold.clone() };
             return match begin.what {
                 Some(What::ExportVolume(request)) => volume::export(self, request, data.source, halves).await,
+                Some(What::ImportVolume(wire::ImportVolume { name, stored_copy: Some(request), .. })) => {
+                    hold.renew_during(stored_copy::update(name, request, data, halves)).await
+                }
                 Some(What::ImportVolume(request)) => {
                     hold.renew_during(import::import(self, request, data, halves)).await
                 }

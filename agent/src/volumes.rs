@@ -10,6 +10,7 @@ mod locks;
 pub(crate) mod replace;
 pub(crate) mod snapshot;
 mod sparse;
+mod stored_copy;
 pub(crate) mod trash;
 mod xattrs;
 

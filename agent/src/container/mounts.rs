@@ -164,7 +164,7 @@ fn host_volume_mount(
         (facts.expand(&mount.target).map_err(invalid)?, facts.expand_path(subpath).map_err(invalid)?);
     let failed = |source| MountError::Volume { target: target.clone(), name: name.to_owned(), source };
     volumes.trash().await_settled(name).map_err(failed)?;
-    volumes.rename_stored_copy(name).map_err(failed)?;
+    volumes.prepare_host_mount(name, &host.path).map_err(failed)?;
     let path = Path::new(&host.path);
     let source = match host.is_file {
         true if path.file_name() == Some(subpath.as_ref()) => path.to_owned(),

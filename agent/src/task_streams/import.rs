@@ -51,7 +51,7 @@ impl DataAccess {
         undo.map(|_| wire::TrashReceipt { volume: volume.to_owned(), is_kept: false, retention_ms })
     }
 
-    fn store(&self) -> io::Result<&VolumeStore> {
+    pub fn store(&self) -> io::Result<&VolumeStore> {
         self.executor.volumes().ok_or_else(|| io::Error::other("volumes are not supported on this node"))
     }
 

@@ -49,6 +49,7 @@ impl VolumeStore {
     /// Returns a volume's directory after [`Self::check_identity`], and creates it if the volume is new.
     pub fn open(&self, name: &str) -> io::Result<PathBuf> {
         self.check_identity(name)?;
+        self.forget_stored_copy(name)?;
         create_volumes_directory(&self.directory)?;
         let path = self.directory.join(name);
         match fs::create_dir(&path) {
@@ -58,9 +59,11 @@ impl VolumeStore {
     }
 
     /// Renames a volume's old directory once a host path backs the volume, so the old data can be removed separately.
-    pub fn rename_stored_copy(&self, name: &str) -> io::Result<()> {
+    /// The copy of a transient mount stays.
+    pub fn prepare_host_mount(&self, name: &str, host_path: &str) -> io::Result<()> {
+        self.mark_copy_outdated(name, host_path)?;
         let path = self.directory.join(name);
-        if !path.exists() {
+        if !path.exists() || self.has_stored_copy(name) {
             return Ok(());
         }
         let seconds = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
@@ -144,6 +147,7 @@ impl VolumeStore {
             return Ok(());
         }
         self.accept_host_path(name);
+        self.forget_stored_copy(name)?;
         ignore_not_found(fs::remove_file(self.epoch_path(name)))
     }
 

@@ -341,7 +341,7 @@ fn read_entry(path: &Path) -> Option<Entry> {
 }
 
 /// Whether the disk of `path` can keep removed data. As in `df`, blocks that are reserved for root do not count.
-pub(super) fn has_spare_space(path: &Path) -> io::Result<bool> {
+pub(crate) fn has_spare_space(path: &Path) -> io::Result<bool> {
     let disk = rustix::fs::statvfs(path)?;
     let usable_blocks = disk.f_blocks.saturating_sub(disk.f_bfree).saturating_add(disk.f_bavail);
     Ok(disk.f_bavail >= usable_blocks / FREE_SPACE_DIVISOR

@@ -41,6 +41,7 @@ pub(crate) mod stack;
 pub(crate) mod task_access;
 #[cfg(test)]
 mod tests;
+pub(crate) mod transient_mount;
 pub(crate) mod volume;
 pub(crate) mod volume_directory;
 

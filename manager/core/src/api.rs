@@ -7,8 +7,8 @@ pub use crate::admission::{AnyCommand, Command};
 pub use crate::admission::{
     access_volume::*, autoscale::WakeService, backup::*, canary::*, certificates::*, cluster::*, file::*,
     hold::*, image::*, move_volume::*, network::*, node::*, operator::*, rebuild::*, relocate::*,
-    remove_volume::*, restore_volume::*, rollback::*, service::*, stack::*, task_access::*, volume::*,
-    volume_directory::*,
+    remove_volume::*, restore_volume::*, rollback::*, service::*, stack::*, task_access::*,
+    transient_mount::*, volume::*, volume_directory::*,
 };
 pub use crate::observed::node_health::ReportFreshness;
 pub use crate::observed::raft_membership::ManagerStatus;

@@ -203,6 +203,7 @@ pub const PERMISSIONS: &[Permission] = &[
     ("Volumes/SetFallbackFiles", Admins, Write, Denied),
     ("Volumes/Update", Deployers, Write, Limited),
     ("Volumes/UpdateHold", Deployers, Read, Limited),
+    ("Volumes/UpdateTransientMount", Deployers, Write, Denied),
     ("Watch/Watch", Readers, Read, Limited),
 ];
 

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use swarm_manager_core::api::{
-    AccessHold, AccessVolume, ApiError, CheckBackupAccess, GetAnyVolume, GetDataRules, GetNode, GetSecrets,
-    GetService, ListNodes, ListTasks, ListVolumes, NodeView, PlanRestore, RecordFailedVolumeAccess,
-    RecordTaskAccess, Replacement, StackVolumeCounts, VolumeAccessKind, VolumeView, WakeService,
-    check_backup_location,
+    AccessHold, AccessTarget, AccessVolume, ApiError, CheckBackupAccess, GetAnyVolume, GetDataRules, GetNode,
+    GetSecrets, GetService, ListNodes, ListTasks, ListVolumes, NodeView, PlanRestore,
+    RecordFailedVolumeAccess, RecordTaskAccess, Replacement, StackVolumeCounts, VolumeAccessKind, VolumeView,
+    WakeService, check_backup_location,
 };
 use swarm_model::{
     Availability, BackupCommand, Constraint, HostSource, ManagerMessage, NodeId, NodeState, OperatorRole,
@@ -34,8 +34,7 @@ pub struct VolumeStreamRequest {
     pub is_staged_restore: bool,
     /// The data that the request replaces. Without `access`, the replacement is only checked.
     pub replacement: Option<Replacement>,
-    /// See [`AccessVolume::allows_readers`].
-    pub allows_readers: bool,
+    pub target: AccessTarget,
     pub hold: Option<AccessHold>,
     /// The backups that the request lists, reads or adds to.
     pub backups: Option<CheckBackupAccess>,
@@ -55,7 +54,7 @@ impl Operations {
         by: Principal,
         call: VolumeStreamRequest,
     ) -> Result<String, OperationError> {
-        let VolumeStreamRequest { volume, node, access, is_staged_restore, allows_readers, .. } = call;
+        let VolumeStreamRequest { volume, node, access, is_staged_restore, target, .. } = call;
         let VolumeStreamRequest { replacement, hold, backups, pre_backup_command, constraints, .. } = call;
         // The permissions table also lets read-only operators make this call, so the role is checked here.
         if by.actor_lacking_role(OperatorRole::Deployer).is_some() {
@@ -63,11 +62,11 @@ impl Operations {
             return Err(ApiError::Denied(text.to_owned()).into());
         }
         // Even the dry run of a file-by-file import examines the volume's files.
-        if let Some(access) = access.or(allows_readers.then_some(VolumeAccessKind::Import)) {
+        if let Some(access) = access.or((target == AccessTarget::Files).then_some(VolumeAccessKind::Import)) {
             // The node is chosen below, and does not matter to the scope.
             let node = NodeId::from_u128(0);
             self.check_scope(&by, || {
-                AccessVolume { volume: volume.clone(), node, access, allows_readers, hold: None }.into()
+                AccessVolume { volume: volume.clone(), node, access, target, hold: None }.into()
             })
             .await?;
         }
@@ -81,9 +80,9 @@ impl Operations {
             }
             None => None,
         };
-        let target = replacement.as_ref().map(|it| &it.volume).or(access.map(|_| &volume));
-        let source = match target {
-            Some(target) => self.host_source(&by, target, node.id).await?,
+        let accessed = replacement.as_ref().map(|it| &it.volume).or(access.map(|_| &volume));
+        let source = match accessed {
+            Some(name) => self.host_source(&by, name, node.id).await?,
             None => None,
         };
         if source.is_some()
@@ -105,8 +104,7 @@ impl Operations {
             };
             self.query(&by, plan).await?;
         } else if let Some(access) = access {
-            let command =
-                AccessVolume { volume: volume.clone(), node: node.id, access, allows_readers, hold };
+            let command = AccessVolume { volume: volume.clone(), node: node.id, access, target, hold };
             self.command(by.clone(), command).await?;
         }
         let mut rules = self.query(&Principal::Manager, rules).await?;

@@ -3,7 +3,8 @@
 mod scheduled;
 
 use swarm_manager_core::api::{
-    AccessHold, CheckBackupAccess, GetFile, GetSecrets, ReadSecret, Replacement, VolumeAccessKind,
+    AccessHold, AccessTarget, CheckBackupAccess, GetFile, GetSecrets, ReadSecret, Replacement,
+    VolumeAccessKind,
 };
 use swarm_model::{BackupLocation, Constraint, FileKind, Principal};
 use swarm_proto::v1;
@@ -67,7 +68,7 @@ pub fn volume_request(
         is_staged_restore: matches!(what, What::RestoreVolume(it) if it.staged),
         replacement: replacement(what)?,
         hold: hold(what, stream),
-        allows_readers: matches!(what, What::ImportVolume(it) if it.mirror.is_some()),
+        target: access_target(what)?,
         backups: backup_location.map(|location| CheckBackupAccess {
             volume: if let What::RestoreVolume(it) = what { it.of.clone() } else { volume.clone() },
             location,
@@ -80,6 +81,18 @@ pub fn volume_request(
         stream_id: stream.to_owned(),
         manager: manager.to_owned(),
     }))
+}
+
+fn access_target(what: &What) -> Result<AccessTarget, Status> {
+    let What::ImportVolume(import) = what else { return Ok(AccessTarget::Volume) };
+    match (&import.stored_copy, &import.mirror) {
+        (None, None) => Ok(AccessTarget::Volume),
+        (None, Some(_)) => Ok(AccessTarget::Files),
+        (Some(_), None) if !import.dry_run => Ok(AccessTarget::StoredCopy),
+        (Some(_), _) => {
+            Err(Status::invalid_argument("stored_copy cannot be combined with mirror or dry_run"))
+        }
+    }
 }
 
 /// Returns the data that the request replaces, or whose replacement it checks.

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use swarm_manager_core::api::{
     AcceptMixedData, CreateVolume, FallbackPlan, FinishRestore, GetAnyVolume, GetVolume, HoldVolumes,
-    ListUnregisteredVolumes, ListVolumes, MoveVolume, PlanFallbackFiles, PlanRestore, RecordBackup,
-    RemoveCopy, RemoveVolume, SetBackups, SetFallbackFiles, SetVolumeHostPath, UpdateHold, UpdateVolume,
+    ListUnregisteredVolumes, ListVolumes, MountStorage, MoveVolume, PlanFallbackFiles, PlanRestore,
+    RecordBackup, RemoveCopy, RemoveVolume, SetBackups, SetFallbackFiles, SetVolumeHostPath, UpdateHold,
+    UpdateTransientMount, UpdateVolume,
 };
 use swarm_model::{BackupSchedule, Principal, UndoOptions, VolumeScope, VolumeSpec};
 use swarm_proto::convert::WireField;
@@ -62,6 +63,25 @@ impl Volumes for Operations {
         let directory = directory.unwrap_or_default().try_into().map_err(from_convert_error)?;
         let volume =
             self.command(by, SetVolumeHostPath { volume: name, host_path: directory, dry_run }).await?;
+        Ok(Response::new(views::wire_volume(&volume)))
+    }
+
+    async fn update_transient_mount(
+        &self,
+        request: Request<v1::UpdateTransientMountRequest>,
+    ) -> Reply<v1::Volume> {
+        let (by, request) = split_principal(request)?;
+        let v1::UpdateTransientMountRequest { name, upload_labels, hold, keep_directory } = request;
+        let storage = match (hold.is_empty(), keep_directory) {
+            (true, false) => MountStorage::Unchanged,
+            (true, true) => MountStorage::HostPath,
+            (false, false) => MountStorage::StoredCopy(hold),
+            (false, true) => {
+                return Err(Status::invalid_argument("hold cannot be combined with keep_directory"));
+            }
+        };
+        let upload = Some(upload_labels).filter(|it| !it.is_empty());
+        let volume = self.command(by, UpdateTransientMount { volume: name, upload, storage }).await?;
         Ok(Response::new(views::wire_volume(&volume)))
     }
 

@@ -167,7 +167,8 @@ async fn run_session(
                     | TaskReply::Build(_)
                     | TaskReply::BackupProgress(_)
                     | TaskReply::Backup(_)
-                    | TaskReply::Networks(_) | TaskReply::TrashEntry(_) | TaskReply::TrashReceipt(_),
+                    | TaskReply::Networks(_) | TaskReply::TrashEntry(_) | TaskReply::TrashReceipt(_)
+                    | TaskReply::StoredCopy(_),
                 )
                 | None => return Err(disconnected_error()),
             },

@@ -35,15 +35,20 @@ pub async fn deploy(
     let started = Instant::now();
     let mut prepared = prepare(client, stack_args, services, BuildPurpose::Deployment, wait.quiet).await?;
     print_summary(&mut prepared, wait.quiet);
-    copy_data(client, args, &mut prepared).await?;
     let (spec, preview) = (prepared.request.spec.clone().unwrap_or_default(), prepared.preview.clone());
     let (changes, new_upload_volumes) =
         (prepared.changes.clone(), std::mem::take(&mut prepared.new_upload_volumes));
-    if stack_args.project.mode.is_exact() || stack_args.up.no_start {
-        start_containers(client, args, prepared).await?;
-    } else {
-        roll_out(client, args, prepared, until, exited, started).await?;
-    }
+    let deployed = async {
+        copy_data(client, args, &mut prepared).await?;
+        if stack_args.project.mode.is_exact() || stack_args.up.no_start {
+            start_containers(client, args, &mut prepared).await
+        } else {
+            roll_out(client, args, &mut prepared, until, exited, started).await
+        }
+    };
+    let deployed = deployed.await;
+    prepared.holds.release(client).await;
+    deployed?;
     // The deployment has succeeded, so an error only drops the warning.
     let _ = colocated_members::warn(client, &spec.services, &changes).await;
     match &preview {
@@ -72,7 +77,7 @@ async fn copy_data(client: &Client, args: &DeployArgs, prepared: &mut PreparedDe
 /// Sends the request, unless the stack is as requested already.
 async fn send(
     client: &Client,
-    prepared: &PreparedDeployment,
+    prepared: &mut PreparedDeployment,
     keep_failed: bool,
     reruns: bool,
 ) -> Result<v1::Stack> {
@@ -93,17 +98,22 @@ async fn send(
                     .unwrap_or_default()
             }
         };
+    prepared.holds.release(client).await;
     fallback::store_files(client, &prepared.direct_paths).await;
     Ok(stack)
 }
 
 /// Deploys as Compose does: waits until the containers have started or were created, whatever becomes of them.
-async fn start_containers(client: &Client, args: &DeployArgs, prepared: PreparedDeployment) -> Result<()> {
+async fn start_containers(
+    client: &Client,
+    args: &DeployArgs,
+    prepared: &mut PreparedDeployment,
+) -> Result<()> {
     let v1::StackSpec { name, services, .. } = prepared.request.spec.clone().unwrap_or_default();
     let (timeout, startup) = (args.wait.timeout, Startup::begin(client).await?);
     let names: Vec<String> = services.iter().map(|spec| spec.name.clone()).collect();
     let has_exited = startup::stop_exited(client, &name, &names, timeout).await?;
-    send(client, &prepared, true, has_exited).await?;
+    send(client, prepared, true, has_exited).await?;
     if args.stack_args.up.no_start {
         let stopped: Vec<_> =
             services.into_iter().filter(|spec| spec.stopped).map(|spec| spec.name).collect();
@@ -120,12 +130,12 @@ async fn start_containers(client: &Client, args: &DeployArgs, prepared: Prepared
 async fn roll_out(
     client: &Client,
     DeployArgs { keep_failed, wait, .. }: &DeployArgs,
-    mut prepared: PreparedDeployment,
+    prepared: &mut PreparedDeployment,
     until: FollowUntil,
     exited: ExitedServicePolicy,
     started: Instant,
 ) -> Result<()> {
-    let PreparedDeployment { request, current, changes, monitored_services, .. } = &mut prepared;
+    let PreparedDeployment { request, current, changes, monitored_services, .. } = prepared;
     let requested = request.spec.clone().unwrap_or_default().services;
     let supersedes_previous =
         current.as_ref().is_some_and(|stack| stack.state() == v1::stack::State::Deploying);
@@ -139,7 +149,7 @@ async fn roll_out(
         }
         ExitedServicePolicy::Keep => Reruns::default(),
     };
-    let stack = send(client, &prepared, *keep_failed, reruns.are_in_request).await?;
+    let stack = send(client, prepared, *keep_failed, reruns.are_in_request).await?;
     let rollout = Rollout { changes: &prepared.changes, supersedes_previous, until };
     let follow = progress::follow(client, stack, &requested, &rollout, started, wait);
     reruns.wait_with_rollout(client, follow, &requested, wait).await

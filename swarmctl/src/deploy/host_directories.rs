@@ -6,6 +6,7 @@ mod checkout;
 mod choice;
 mod conversion;
 pub mod fallback;
+mod holds;
 mod lost_data;
 mod placement;
 mod record;
@@ -23,14 +24,17 @@ use swarm_proto::v1;
 use super::local_files::{self, LocalContext};
 use super::seed_volumes::{self, Volumes};
 use super::{project, request};
-use crate::cli::{ProjectFiles, StackSpecArgs};
+use crate::cli::{ProjectFiles, StackSpecArgs, TransientServices};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
-use crate::local_node;
+use crate::{local_node, older_managers};
 use checkout::Checkout;
 use choice::{CheckoutUse, CurrentStorage, MountChoice, PathFacts};
 use conversion::Conversion;
+pub use holds::MountHolds;
 use placement::ClusterSnapshot;
+
+const TRANSIENT_MOUNT_FORMAT: u32 = 16;
 
 #[derive(Debug, Default)]
 pub struct HostPathActions {
@@ -82,7 +86,12 @@ pub async fn translate(
     request::scale(&mut draft, &stack_args.scale)?;
     let cluster = ClusterSnapshot::read(client, name, &draft).await?;
     let node = find_node(client, &cluster, &draft, volumes, mode).await?;
-    let mut checkout = Checkout::new(project, &draft, volumes, &stack_args.up.transient);
+    let transient = &stack_args.up.transient;
+    let can_convert = matches!(transient, TransientServices::None)
+        || !draft.project.is_from_ci
+        || older_managers::has_format(client, TRANSIENT_MOUNT_FORMAT).await?;
+    let transient = if can_convert { transient } else { &TransientServices::None };
+    let mut checkout = Checkout::new(project, &draft, (&cluster, volumes), transient);
     let mut mounts = checkout::transient_mounts(name, volumes);
     let is_temporary = is_ci && draft.project.is_from_ci && node.is_some();
     mounts.retain(|volume| checkout.ends(volume, &draft, node));
@@ -383,14 +392,7 @@ impl HostPathPlanner<'_> {
         let since = UNIX_EPOCH
             + Duration::from_micros(volume.directory_since.max(volume.meta.map_or(0, |it| it.created_at)));
         let is_forced = self.mode == ProjectFiles::Direct;
-        lost_data::check_path_change(&new.path, path, (&old.path, since), is_forced).map_err(|failure| {
-            match volume.labels.is_transient() {
-                true => failure
-                    .cause("a service still runs on the checkout of an earlier CI job; nothing was changed")
-                    .hint("to give that service a volume, run a plain deployment first: swarmctl up"),
-                false => failure,
-            }
-        })?;
+        lost_data::check_path_change(&new.path, path, (&old.path, since), is_forced)?;
         if matches!(Path::new(&new.path).try_exists(), Ok(false)) {
             lost_data::check_missing_directory(&new.path, path, volume, is_running)?;
         }

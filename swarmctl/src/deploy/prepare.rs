@@ -5,7 +5,7 @@ use swarm_model::SystemFields;
 use swarm_proto::v1;
 
 use super::host_directories::fallback::DirectPath;
-use super::host_directories::{self, HostPathActions};
+use super::host_directories::{self, HostPathActions, MountHolds};
 use super::images::{self, BuildPurpose};
 use super::preview::{self, DataCopy, Reservation};
 use super::project::open_selected;
@@ -38,14 +38,17 @@ pub struct PreparedDeployment {
     pub monitored_services: Vec<String>,
     pub preview: Option<Preview>,
     pub data_copy: Option<DataCopy>,
+    /// Release these once the request has been sent, or has failed.
+    pub holds: MountHolds,
 }
 
 /// A project as a stack whose images are not built yet, and the volumes that the translation assumed.
-struct Translation {
+struct Translation<'a> {
     project: Project,
     stack: cluster::Stack,
     host_paths: HostPathActions,
     volumes: Volumes,
+    holds: &'a mut MountHolds,
 }
 
 /// Reads the project, builds its images and gets the planned changes from a dry run on the managers.
@@ -58,16 +61,9 @@ pub async fn prepare(
 ) -> Result<PreparedDeployment> {
     let project = open_for_deployment(client, stack_args, services).await?;
     let current_preview = preview::check(client, &project).await?;
-    let recovered = match purpose {
-        BuildPurpose::Deployment if project.preview.is_none() => {
-            seed_volumes::pending_copies::recover(client, &project.project_name).await?
-        }
-        BuildPurpose::Deployment | BuildPurpose::Plan(_) | BuildPurpose::Store => Vec::new(),
-    };
     let mut volumes = seed_volumes::list_volumes(client).await?;
-    let (mut stack, mut host_paths) =
+    let (mut stack, host_paths) =
         host_directories::translate(client, &project, &mut volumes, stack_args).await?;
-    host_paths.conversion.recovered = recovered;
     add_origin_labels(&mut stack, &name_clash::check_origin(client, &project, &volumes).await?);
     run_mounts::check(client, &stack_args.project.run_mounts, &project, &stack, &volumes).await?;
     seed_volumes::check_external(&stack, &volumes)?;
@@ -89,11 +85,13 @@ pub async fn prepare(
             Reservation::new(client, &project, current_preview, source).await?
         }
     };
-    let translation = Translation { project, stack, host_paths, volumes };
+    let mut holds = MountHolds::default();
+    let translation = Translation { project, stack, host_paths, volumes, holds: &mut holds };
     let copy_source = reservation.copy_source.as_deref();
     let prepared =
         build_and_plan(client, stack_args, services, translation, copy_source, purpose, quiet).await;
     if prepared.is_err() {
+        holds.release(client).await;
         reservation.cancel(client).await;
     }
     prepared
@@ -103,7 +101,7 @@ async fn build_and_plan(
     client: &Client,
     stack_args: &StackSpecArgs,
     services: &[String],
-    Translation { project, mut stack, host_paths, mut volumes }: Translation,
+    Translation { project, mut stack, host_paths, mut volumes, holds }: Translation<'_>,
     copy_source: Option<&str>,
     purpose: BuildPurpose<'_>,
     quiet: bool,
@@ -124,7 +122,7 @@ async fn build_and_plan(
     }
     force_recreate(client, &mut stack, stack_args, services, &host_paths.remounted_services).await?;
     let mut request = dry_run_request(stack_args, services, &project, &mut stack);
-    let (workspace, conversion) =
+    let (mut workspace, conversion) =
         (Workspace::new(&project, stack_args.merge_local_files), &host_paths.conversion);
     // A transient mount may become an upload, which leaves the data in its directory.
     request.unmount_volumes.extend(conversion.mounts.iter().map(|it| it.name.clone()));
@@ -135,7 +133,8 @@ async fn build_and_plan(
         if let Some(target) = &stack_args.up.run_target {
             check_run_changes(&target.service, &request, &trial.changes)?;
         }
-        conversion.run(client, &workspace, &stack, &request.spec.unwrap_or_default(), &mut volumes).await?;
+        let spec = request.spec.unwrap_or_default();
+        conversion.run(client, &mut workspace, (&stack, &spec), &mut volumes, holds).await?;
     }
     let response = plan(client, stack_args, &mut stack, &mut request, &volumes).await?;
     if is_deployment && project.preview.is_some() {
@@ -173,6 +172,7 @@ async fn build_and_plan(
         warnings: response.warnings,
         preview: project.preview,
         data_copy,
+        holds: std::mem::take(holds),
     })
 }
 

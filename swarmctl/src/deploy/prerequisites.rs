@@ -3,6 +3,7 @@
 use swarm_model::SystemFields;
 use swarm_proto::v1;
 
+use super::host_directories::MountHolds;
 use super::images::BuildPurpose;
 use super::prepare::{PreparedDeployment, prepare};
 use super::progress::{self, FollowUntil, Rollout};
@@ -16,14 +17,31 @@ use crate::services::reruns::{self, Reruns};
 
 /// Deploys the networks, volumes, secrets and configs of `service` and, optionally, its dependencies.
 ///
-/// Returns the spec of `service`, which is not deployed.
+/// Returns the spec of `service`, which is not deployed, and that of the stack.
 pub async fn deploy_prerequisites(
     client: &Client,
     stack_args: &StackSpecArgs,
     service: &str,
     with_dependencies: bool,
     wait: &WaitArgs,
-) -> Result<v1::ServiceSpec> {
+) -> Result<(v1::ServiceSpec, v1::StackSpec)> {
+    let mut prepared =
+        prepare(client, stack_args, &[service.to_owned()], BuildPurpose::Deployment, wait.quiet).await?;
+    let mut holds = std::mem::take(&mut prepared.holds);
+    let deployed = deploy(client, stack_args, service, with_dependencies, prepared, &mut holds, wait).await;
+    holds.release(client).await;
+    deployed
+}
+
+async fn deploy(
+    client: &Client,
+    stack_args: &StackSpecArgs,
+    service: &str,
+    with_dependencies: bool,
+    prepared: PreparedDeployment,
+    holds: &mut MountHolds,
+    wait: &WaitArgs,
+) -> Result<(v1::ServiceSpec, v1::StackSpec)> {
     let PreparedDeployment {
         mut request,
         current,
@@ -32,7 +50,7 @@ pub async fn deploy_prerequisites(
         new_upload_volumes,
         monitored_services,
         ..
-    } = prepare(client, stack_args, &[service.to_owned()], BuildPurpose::Deployment, wait.quiet).await?;
+    } = prepared;
     let full_spec = request.spec.clone().unwrap_or_default();
     let spec = request.spec.get_or_insert_default();
     // A one-off container does not renew the expiry.
@@ -58,7 +76,7 @@ pub async fn deploy_prerequisites(
     request.dry_run = false;
     if stack_args.project.mode.is_exact() {
         let conditions = if with_dependencies { own.depends_on.clone() } else { Vec::new() };
-        start_dependencies(client, request, conditions, wait).await?;
+        start_dependencies(client, request, conditions, holds, wait).await?;
     } else {
         Reruns::plan(client, &mut request, current.as_ref(), &changes)
             .await?
@@ -66,11 +84,11 @@ pub async fn deploy_prerequisites(
             .await?;
         let until =
             if monitored_services.is_empty() { FollowUntil::SETTLED } else { FollowUntil::MonitoringDone };
-        roll_out_dependencies(client, request, &own, until, wait).await?;
+        roll_out_dependencies(client, request, &own, until, holds, wait).await?;
     }
     use_deployed_files(client, &mut own).await?;
     seed_volumes::print_locations(client, &full_spec.name, &new_upload_volumes).await;
-    Ok(own)
+    Ok((own, full_spec))
 }
 
 async fn roll_out_dependencies(
@@ -78,10 +96,12 @@ async fn roll_out_dependencies(
     request: v1::DeployStackRequest,
     own: &v1::ServiceSpec,
     until: FollowUntil,
+    holds: &mut MountHolds,
     wait: &WaitArgs,
 ) -> Result<()> {
     let has_dependencies = request.spec.as_ref().is_some_and(|spec| !spec.services.is_empty());
     let response = client.stacks().deploy(request).await?.into_inner();
+    holds.release(client).await;
     let stack = response.stack.unwrap_or_default();
     if !has_dependencies {
         return Ok(());
@@ -99,6 +119,7 @@ async fn start_dependencies(
     client: &Client,
     request: v1::DeployStackRequest,
     conditions: Vec<v1::Dependency>,
+    holds: &mut MountHolds,
     wait: &WaitArgs,
 ) -> Result<()> {
     let v1::StackSpec { name, services, .. } = request.spec.clone().unwrap_or_default();
@@ -107,6 +128,7 @@ async fn start_dependencies(
         (StartGoal { services, conditions, until_healthy: false }, Startup::begin(client).await?);
     startup::stop_exited(client, &name, &goal.services, wait.timeout).await?;
     client.stacks().deploy(v1::DeployStackRequest { keep_failed: true, ..request }).await?;
+    holds.release(client).await;
     startup.finish(client, &name, &goal, wait.timeout).await
 }
 

@@ -5,13 +5,12 @@ mod archive;
 mod checks;
 mod detect;
 pub mod edits;
-pub mod inherit;
 mod mirror;
-pub mod outputs;
-pub mod pending_copies;
+mod outputs;
 mod record;
 mod snapshot;
 mod stamp;
+pub mod stored_copy;
 mod upload;
 mod volume_mounts;
 
@@ -60,6 +59,8 @@ pub struct Workspace {
     /// A hash that identifies this machine and directory.
     location_hash: u64,
     merge_local_files: bool,
+    /// The volumes that were transient mounts before this command. Their services are held.
+    pub converted: BTreeSet<String>,
 }
 
 impl Workspace {
@@ -68,7 +69,17 @@ impl Workspace {
         let digest = Sha256::digest(format!("{}:{}", host.nodename().to_string_lossy(), project.directory));
         let location_hash =
             digest.iter().take(8).fold(0, |location_hash, byte| location_hash << 8 | u64::from(*byte));
-        Self { stack: project.project_name.clone(), location_hash, merge_local_files }
+        Self {
+            stack: project.project_name.clone(),
+            location_hash,
+            merge_local_files,
+            converted: BTreeSet::new(),
+        }
+    }
+
+    /// A new checkout is no restore, so its files may join the output of an earlier job.
+    fn merges_into(&self, volume: &v1::Volume) -> bool {
+        self.merge_local_files || self.converted.contains(&volume.name)
     }
 }
 
@@ -129,17 +140,12 @@ async fn has_entry(client: &Client, volume: &v1::Volume, counts: fn(u64) -> bool
     // If the first upload was interrupted, the node has no directory and rejects the export. That counts as empty.
     let is_ready =
         |copy: &v1::VolumeCopy| copy.node_id == volume.owner_id && copy.node_state() == v1::NodeState::Ready;
-    // A conversion abandons an empty transient mount, so a directory that is merely unreadable must not count.
-    let is_absent = |failure: &Failure| {
-        failure.code == FailureCode::Failed
-            && volume.copies.iter().any(is_ready)
-            && (super::local_files::transient_directory(volume).is_none()
-                || failure.to_one_line().contains("(os error 2)"))
-    };
     match read.await {
         _ if found.try_recv().is_ok() => Ok(true),
         Ok(()) => Ok(false),
-        Err(failure) if is_absent(&failure) => Ok(false),
+        Err(failure) if failure.code == FailureCode::Failed && volume.copies.iter().any(is_ready) => {
+            Ok(false)
+        }
         Err(failure) => Err(failure.with_subject(&format!("volume {}", volume.name))),
     }
 }
@@ -163,7 +169,8 @@ pub async fn find_volume_seeds(
     existing: &Volumes,
 ) -> Result<Vec<VolumeSeed>> {
     let is_used = |name: &str| {
-        existing.get(name).is_some_and(|volume| !volume.services.is_empty() || is_filled(volume))
+        !workspace.converted.contains(name)
+            && existing.get(name).is_some_and(|volume| !volume.services.is_empty() || is_filled(volume))
     };
     let mut seeds = Vec::new();
     for volume in spec.volumes.iter().filter(|volume| !is_used(&volume.name)) {

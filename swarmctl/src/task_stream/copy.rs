@@ -82,6 +82,16 @@ pub async fn request(client: &Client, what: What) -> Result<Vec<v1::TrashEntry>>
     stream.next_chunk().await.map(|_| stream.trash)
 }
 
+/// Has the node update its copy of a transient mount. Without a `hold`, the copy is optional.
+pub async fn store_copy(client: &Client, name: String, hold: Option<String>) -> Result<v1::StoredCopyResult> {
+    let stored_copy = Some(v1::import_volume::StoredCopy { is_optional: hold.is_none() });
+    let request =
+        v1::ImportVolume { name, stored_copy, hold: hold.unwrap_or_default(), ..Default::default() };
+    let mut stream = open_stream(client, "", What::ImportVolume(request)).await?;
+    stream.next_chunk().await?;
+    stream.stored_copy.ok_or_else(disconnected_error)
+}
+
 /// Passes the volume's archive to `read`.
 pub async fn read_volume(
     client: &Client,
@@ -160,6 +170,7 @@ pub async fn open_stream(client: &Client, task: &str, what: What) -> Result<Copy
         flow_window: Window::default(),
         stderr: String::new(),
         trash: Vec::new(),
+        stored_copy: None,
     })
 }
 
@@ -176,6 +187,7 @@ pub struct CopyStream {
     flow_window: Window,
     stderr: String,
     trash: Vec<v1::TrashEntry>,
+    stored_copy: Option<v1::StoredCopyResult>,
 }
 
 impl CopyStream {
@@ -193,6 +205,7 @@ impl CopyStream {
                 Some(TaskReply::Refused(refused)) => return Err(Failure::failed(refused.reason)),
                 Some(TaskReply::Begun(_) | TaskReply::Notice(_)) => {}
                 Some(TaskReply::TrashEntry(entry)) => self.trash.push(entry),
+                Some(TaskReply::StoredCopy(result)) => self.stored_copy = Some(result),
                 Some(TaskReply::TrashReceipt(receipt)) => undo::print_receipt(&receipt),
                 Some(
                     TaskReply::StreamId(_)

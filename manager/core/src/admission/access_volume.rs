@@ -19,14 +19,24 @@ pub enum AccessHold {
     OfClient(String),
 }
 
+/// The data that a request reads or replaces.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum AccessTarget {
+    #[default]
+    Volume,
+    /// The files are replaced one by one, so that tasks with a read-only mount can keep running.
+    Files,
+    /// The node's copy of a transient mount is replaced. The host path is only read.
+    StoredCopy,
+}
+
 /// Authorizes and records an export, backup, import or restore of a volume's data on a node.
 #[derive(Debug, Clone)]
 pub struct AccessVolume {
     pub volume: String,
     pub node: NodeId,
     pub access: VolumeAccessKind,
-    /// Whether the files are replaced one by one, so that tasks with a read-only mount can keep running.
-    pub allows_readers: bool,
+    pub target: AccessTarget,
     pub hold: Option<AccessHold>,
 }
 
@@ -55,7 +65,7 @@ impl Command for AccessVolume {
 
     fn admit(self, admission: &mut Admission<'_>) -> Result<AdmissionDecision, ApiError> {
         let mut admitted = admission.hold_for_access(&self)?;
-        let Self { volume, node, access, allows_readers, hold: _ } = self;
+        let Self { volume, node, access, target, hold: _ } = self;
         let store = admission.store;
         let unregistered = admission.unregistered_volume_nodes(&volume)?;
         let placeholder;
@@ -77,7 +87,10 @@ impl Command for AccessVolume {
             VolumeAccessKind::Export | VolumeAccessKind::BackUp => false,
             VolumeAccessKind::Import | VolumeAccessKind::Restore => true,
         };
-        match overwrites {
+        if target == AccessTarget::StoredCopy {
+            admission.transient_mount(&volume)?;
+        }
+        match overwrites && target != AccessTarget::StoredCopy {
             true => admission.check_host_path_overwrite(known.host_path_on(node))?,
             false => admission.check_host_path_access(known.host_path_on(node))?,
         }
@@ -97,7 +110,7 @@ impl Command for AccessVolume {
                 "volume {volume} is being moved to another node"
             )));
         }
-        let is_in_use = if allows_readers {
+        let is_in_use = if target == AccessTarget::Files {
             store.is_written_on(node, &volume)
         } else {
             store.may_be_mounted_on(node, &volume)

@@ -9,7 +9,8 @@ use super::{Admission, AdmissionDecision, Command};
 use super::{
     autoscale::WakeService, backup::*, canary::*, certificates::*, cluster::*, file::*, image::*,
     move_volume::*, network::*, node::*, operator::*, rebuild::*, relocate::*, remove_volume::*,
-    restore_volume::*, rollback::*, service::*, stack::*, task_access::*, volume::*, volume_directory::*,
+    restore_volume::*, rollback::*, service::*, stack::*, task_access::*, transient_mount::*, volume::*,
+    volume_directory::*,
 };
 use crate::views::ApiError;
 
@@ -114,6 +115,7 @@ any_command! {
     UpdateVolume => update_volume,
     SetVolumeHostPath => deny,
     SetFallbackFiles => deny,
+    UpdateTransientMount => deny,
     RemoveVolume => remove_volume,
     RemoveCopy => remove_copy,
     SetBackups => set_backups,

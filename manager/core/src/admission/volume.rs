@@ -41,15 +41,7 @@ impl Command for CreateVolume {
         let Self { name, labels, scope, warm_copies, driver_options } = self;
         admission.require_cluster()?;
         check_volume_name(&name).map_err(|error| ApiError::Invalid(SpecError::Name(error)))?;
-        let bytes: usize = labels.iter().map(|(key, value)| key.len() + value.len()).sum();
-        if labels.len() > MAX_LABELS {
-            let (size, limit) = (labels.len() as u64, MAX_LABELS as u64);
-            return Err(ApiError::TooLarge { subject: "the number of labels", size, limit });
-        }
-        if bytes > MAX_LABEL_BYTES {
-            let (size, limit) = (bytes as u64, MAX_LABEL_BYTES as u64);
-            return Err(ApiError::TooLarge { subject: "the total label size in bytes", size, limit });
-        }
+        check_labels(&labels)?;
         check_warm_copies(scope, warm_copies)?;
         admission.check_driver_options(&driver_options)?;
         // The deletion of an earlier volume does not block the name while it only waits for nodes that are down.
@@ -130,6 +122,19 @@ impl Command for UpdateVolume {
             subject,
         }))
     }
+}
+
+pub(super) fn check_labels(labels: &BTreeMap<String, String>) -> Result<(), ApiError> {
+    let bytes: usize = labels.iter().map(|(key, value)| key.len() + value.len()).sum();
+    if labels.len() > MAX_LABELS {
+        let (size, limit) = (labels.len() as u64, MAX_LABELS as u64);
+        return Err(ApiError::TooLarge { subject: "the number of labels", size, limit });
+    }
+    if bytes > MAX_LABEL_BYTES {
+        let (size, limit) = (bytes as u64, MAX_LABEL_BYTES as u64);
+        return Err(ApiError::TooLarge { subject: "the total label size in bytes", size, limit });
+    }
+    Ok(())
 }
 
 fn check_warm_copies(scope: VolumeScope, copies: u32) -> Result<(), ApiError> {

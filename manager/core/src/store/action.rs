@@ -381,6 +381,12 @@ pub(crate) enum Action {
         volume: String,
         directory: swarm_model::VolumeHostPath,
     },
+    /// Replaces the labels of a transient mount. With a `hold`, the node's stored copy replaces the host path.
+    UpdateTransientMount {
+        volume: String,
+        labels: std::collections::BTreeMap<String, String>,
+        hold: Option<String>,
+    },
     /// Stores a copy of the volume's host path, or removes the copy if `files` is empty.
     SetFallbackFiles {
         volume: String,

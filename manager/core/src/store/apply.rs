@@ -17,6 +17,7 @@ mod replica_addresses;
 mod services;
 mod stacks;
 mod tasks;
+mod transient_mounts;
 mod unmounts;
 mod unwritten;
 mod volumes;
@@ -314,6 +315,9 @@ impl Store {
             Action::SetFallbackFiles { volume, files } => self.set_fallback_files(stamp, volume, files),
             Action::SetVolumeHostPath { volume, directory } => {
                 self.set_volume_host_path(stamp, volume, directory)
+            }
+            Action::UpdateTransientMount { volume, labels, hold } => {
+                self.update_transient_mount(stamp, volume, labels, hold.as_deref())
             }
             Action::SetWarmCopies { volume, copies } => Ok(self.set_warm_copies(stamp, &volume, copies)),
             Action::AddCopy { volume, node } => Ok(self.add_warm_copy(stamp, &volume, node)),

@@ -51,7 +51,7 @@
 //!   of routes; the replacement of outliers; updates that fail by their requests; images in cluster backups; rebuilds;
 //!   verifications of backups; nodes whose MTU is too small for IPv6; failed volume operations; empty entrypoints
 //!   and unset variables, which clients omit in older formats (`empty_values` in the model).
-//! - 16: the same fields as 15.
+//! - 16: the conversion of transient mounts.
 
 #[macro_use]
 mod macros;
@@ -199,6 +199,7 @@ enums! {
         #[since(3, "volumes")] FinishMove { id },
         #[since(3, "volumes")] AbortMove { id, reason },
         #[since(14, "volumes backed by a host path")] SetVolumeHostPath { volume, directory },
+        #[since(16, "transient mounts")] UpdateTransientMount { volume, labels, hold },
         #[since(15, "fallback files")] SetFallbackFiles { volume, files },
         #[since(7, "--warm-copy")] SetWarmCopies { volume, copies },
         #[since(7, "--warm-copy")] AddCopy { volume, node },

@@ -72,6 +72,7 @@ pub async fn up(
     let is_over = is_exact && matches!(reason, Ok(Ok(StopReason::AllCompleted | StopReason::Unhealthy(_))));
     let stopped = if is_over { Ok(()) } else { stop(client, &args, &own, &mut output, &mut signals).await };
     let tasks = output.finish(&run).await;
+    crate::deploy::seed_volumes::stored_copy::save(client, &stack).await;
     let reason = reason?;
     stopped?;
     match reason {

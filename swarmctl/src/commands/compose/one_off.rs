@@ -50,7 +50,7 @@ pub async fn run(client: &Client, project: ProjectArgs, args: &ComposeRunArgs) -
     };
     // Print no deployment progress, so that the command's output is only the container's.
     let wait = WaitArgs { detach: false, quiet: true, timeout: args.timeout };
-    let template =
+    let (template, deployed) =
         prerequisites::deploy_prerequisites(client, &stack_args, name, !args.no_deps, &wait).await?;
     if !args.no_deps {
         services::wake_dependencies(client, &template, &wait).await?;
@@ -81,6 +81,7 @@ pub async fn run(client: &Client, project: ProjectArgs, args: &ComposeRunArgs) -
         run_mounts::finish(client, &run_mounts::path_volumes(&template_task, &args.volume), &volumes_before)
             .await;
     }
+    seed_volumes::stored_copy::save(client, &deployed).await;
     outcome
 }
 

@@ -39,9 +39,6 @@ pub async fn down(client: &Client, name: &str, args: &DownArgs) -> Result<()> {
         None if args.wait.quiet => {}
         None => eprintln!("stack {name} is not deployed"),
     }
-    if args.project_volumes {
-        seed_volumes::pending_copies::clear(client, name).await?;
-    }
     let mut copies =
         if args.project.preview.is_none() { project_volumes(client, name).await? } else { Vec::new() };
     for volume in copies.extract_if(.., |it| args.project_volumes && check_unused(it, &[])) {

@@ -9,6 +9,8 @@ use swarm_model::{PathStorage, SystemFields};
 use swarm_proto::v1;
 
 use super::choice::{CheckoutDirectory, CheckoutUse, checkout_use, overlaps};
+use super::lost_data::is_placeholder;
+use super::placement::ClusterSnapshot;
 use crate::cli::TransientServices;
 use crate::client::Client;
 use crate::deploy::local_files::transient_directory;
@@ -47,10 +49,22 @@ pub struct Checkout {
 }
 
 impl Checkout {
-    pub fn new(project: &Project, draft: &Stack, volumes: &Volumes, transient: &TransientServices) -> Self {
+    pub fn new(
+        project: &Project,
+        draft: &Stack,
+        (cluster, volumes): (&ClusterSnapshot, &Volumes),
+        transient: &TransientServices,
+    ) -> Self {
         let paths = || draft.project_paths.iter();
-        let lasting =
-            paths().filter(|(_, path)| path.mounts.iter().any(|(service, _)| !transient.contains(service)));
+        // A service that still runs on the checkout of an earlier job has outlived that job.
+        let has_outlived = |source: &str, volume: &v1::Volume| {
+            transient_directory(volume).is_some_and(|old| old.path != source && !is_placeholder(&old.path))
+                && volume.services.iter().any(|it| cluster.is_started(it))
+        };
+        let lasting = paths().filter(|(source, path)| {
+            path.mounts.iter().any(|(service, _)| !transient.contains(service))
+                || volumes.get(&path.dedicated_volume).is_some_and(|it| has_outlived(source, it))
+        });
         let lasting: BTreeSet<String> = lasting.map(|(source, _)| source.clone()).collect();
         let is_of_run = |path: &String| {
             project

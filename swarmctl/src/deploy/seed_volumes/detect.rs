@@ -214,7 +214,7 @@ impl SyncedPath<'_> {
 
     /// Fails if the path was replaced locally but services would start on the volume's old data instead.
     async fn check_restore(&self, record: UploadRecord, reason: &str) -> Result<Option<PendingEdits>> {
-        if self.workspace.merge_local_files {
+        if self.workspace.merges_into(self.volume) {
             return Ok(Some(PendingEdits::record_only(self.volume, record)));
         }
         let is_restored = match self.scan.uploader() {
@@ -285,7 +285,7 @@ impl SyncedPath<'_> {
         } else {
             is_idle && is_edited
         };
-        if is_restore && !self.workspace.merge_local_files {
+        if is_restore && !self.workspace.merges_into(self.volume) {
             return Err(self.advice.restore_failure(format!(
                 "services would see a mixture of the local files and their own changes to: {}",
                 format_paths(&diff.changed_by_service)

@@ -2,26 +2,23 @@
 
 use std::collections::BTreeMap;
 use std::fs::Metadata;
-use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use crate::deploy::local_files::git_files;
 
-/// The time during which containers may have written to a directory, in microseconds since the Unix epoch.
-pub type MountPeriod = RangeInclusive<u64>;
-
 pub struct Outputs {
-    period: MountPeriod,
+    /// The first start of a container, since the Unix epoch.
+    since: Duration,
     /// The modification times that git's index has for the tracked files.
     tracked: BTreeMap<PathBuf, Duration>,
 }
 
 impl Outputs {
-    pub fn new(directory: &str, period: MountPeriod) -> Self {
+    pub fn new(directory: &str, since: Duration) -> Self {
         // `--modified` would run the repository's filter programs.
         let listing = git_files(directory, &["--cached", "--debug"]).unwrap_or_default();
-        Self { period, tracked: index_times(&listing) }
+        Self { since, tracked: index_times(&listing) }
     }
 
     pub fn contains(&self, file: &Path, metadata: &Metadata) -> bool {
@@ -30,8 +27,7 @@ impl Outputs {
     }
 
     fn is_output(&self, file: &Path, modified: Duration) -> bool {
-        u64::try_from(modified.as_micros()).is_ok_and(|at| self.period.contains(&at))
-            && self.tracked.get(file) != Some(&modified)
+        modified >= self.since && self.tracked.get(file) != Some(&modified)
     }
 }
 
@@ -54,15 +50,8 @@ mod tests {
     fn an_output_was_modified_while_mounted_and_not_by_git() {
         let listing =
             ["a", "  ctime: 1:0\n  mtime: 3:0\nb", "  ctime: 1:0\n  mtime: 4:0\n"].map(String::from);
-        let outputs = Outputs { period: 2_000_000..=5_000_000, tracked: index_times(&listing) };
-        let cases = [
-            ("a", 3, false),
-            ("a", 4, true),
-            ("b", 4, false),
-            ("c", 1, false),
-            ("c", 3, true),
-            ("c", 6, false),
-        ];
+        let outputs = Outputs { since: Duration::from_secs(2), tracked: index_times(&listing) };
+        let cases = [("a", 3, false), ("a", 4, true), ("b", 4, false), ("c", 1, false), ("c", 3, true)];
         for (file, at, expected) in cases {
             assert_eq!(
                 outputs.is_output(Path::new(file), Duration::from_secs(at)),

@@ -190,16 +190,24 @@ impl Snapshot {
         UploadedHashes(self.0.values().map(|entry| entry.hash).collect())
     }
 
-    pub fn hashes_with_outputs(&self, is_output: impl Fn(&Path) -> bool) -> UploadedHashes {
+    pub fn hashes_with_outputs(
+        &self,
+        earlier: &UploadedHashes,
+        is_output: impl Fn(&Path) -> bool,
+    ) -> UploadedHashes {
         let hash = |(path, entry): (&PathBuf, &SnapshotEntry)| {
-            if entry.kind != EntryKind::Directory && is_output(path) { !entry.hash } else { entry.hash }
+            if entry.kind != EntryKind::Directory && (earlier.has_output(entry) || is_output(path)) {
+                !entry.hash
+            } else {
+                entry.hash
+            }
         };
         UploadedHashes(self.0.iter().map(hash).collect())
     }
 
     /// Returns the hashes to record after an upload. The outputs in `earlier` remain outputs.
     pub fn hashes_after(&self, earlier: &UploadedHashes) -> UploadedHashes {
-        self.hashes_with_outputs(|path| earlier.has_output(&self.0[path]))
+        self.hashes_with_outputs(earlier, |_| false)
     }
 
     /// Whether this project directory has changed since the upload.
@@ -293,7 +301,8 @@ mod tests {
     #[test]
     fn an_output_is_neither_an_edit_nor_a_deletion() {
         let checkout = snapshot(&[("seed", "1"), ("rows", "1")]);
-        let uploaded = checkout.hashes_with_outputs(|path| path.ends_with("rows"));
+        let uploaded =
+            checkout.hashes_with_outputs(&UploadedHashes::default(), |path| path.ends_with("rows"));
         assert!(!checkout.is_edited(&uploaded));
         for local in [snapshot(&[("seed", "2")]), snapshot(&[("seed", "2"), ("rows", "1")])] {
             for rows in ["1", "2"] {

@@ -120,11 +120,6 @@ fn is_outdated(current: &v1::Volume, desired: &v1::CreateVolumeRequest) -> bool 
 /// Removes and recreates an empty volume.
 async fn recreate_volume(client: &Client, volume: v1::CreateVolumeRequest) -> Result<()> {
     client.volumes().remove(v1::RemoveVolumeRequest { name: volume.name.clone(), undo: None }).await?;
-    create_after_deletion(client, volume).await
-}
-
-/// Retries the creation until the nodes have deleted the old volume of that name.
-pub(super) async fn create_after_deletion(client: &Client, volume: v1::CreateVolumeRequest) -> Result<()> {
     let deadline = Instant::now() + DELETION_TIMEOUT;
     loop {
         match client.volumes().create(volume.clone()).await {

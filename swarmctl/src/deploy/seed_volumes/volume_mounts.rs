@@ -15,7 +15,7 @@ pub struct VolumeMount {
     nested_mounts: Vec<PathBuf>,
     /// A running task that can write to the mount.
     pub writer_task_id: Option<String>,
-    /// The service is stopped or scaled to zero, and its containers have exited.
+    /// The service is stopped, held for an import or scaled to zero, and its containers have exited.
     is_idle: bool,
 }
 
@@ -47,8 +47,9 @@ pub async fn list(client: &Client, volume: &v1::Volume) -> Result<Vec<VolumeMoun
         let Some(container) = spec.container() else { continue };
         for mount in container.mounts.iter().filter(|mount| mount.kind == kind) {
             let tasks = client.tasks_of(&service.id).await?;
-            let is_idle =
-                (spec.stopped || service.desired_tasks == 0) && !tasks.iter().any(v1::Task::has_container);
+            let is_held = service.current_lifecycle() == swarm_model::Lifecycle::ImportingVolume;
+            let is_idle = (spec.stopped || is_held || service.desired_tasks == 0)
+                && !tasks.iter().any(v1::Task::has_container);
             let is_writer = |task: &v1::Task| {
                 !mount.read_only
                     && task.revision == service.revision

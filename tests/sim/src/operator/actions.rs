@@ -170,7 +170,7 @@ impl World {
                 volume,
                 node,
                 access: VolumeAccessKind::Import,
-                allows_readers: false,
+                target: Default::default(),
                 hold: None,
             }),
             1 => {

@@ -118,6 +118,7 @@ commands! {
     RemoveCopy => drawn!(Volumes, |it| it.remove_copy()?),
     SetVolumeHostPath => drawn!(HostPaths, |it| it.set_host_path()?),
     SetFallbackFiles => drawn!(HostPaths, |it| it.set_fallback_files()),
+    UpdateTransientMount => Exempt("needs the files of a checkout; tests/it/transient_mounts.rs interrupts each step"),
     AccessVolume => drawn!(Restores, |it| it.restore_volume()?),
     HoldVolumes => drawn!(Restores, |it| it.hold_volumes()),
     AcceptMixedData => drawn!(Restores, |it| it.accept_mixed_data()?),

@@ -52,8 +52,14 @@ impl World {
                     let (access, hold) =
                         (VolumeAccessKind::Restore, Some(AccessHold::OfClient(request.id.clone())));
                     steps.push_back(
-                        AccessVolume { volume: volume.clone(), node, access, allows_readers: false, hold }
-                            .into(),
+                        AccessVolume {
+                            volume: volume.clone(),
+                            node,
+                            access,
+                            target: Default::default(),
+                            hold,
+                        }
+                        .into(),
                     );
                     steps.extend(swap(&request.id, volume));
                 }

@@ -312,7 +312,7 @@ impl<'a> Draw<'a> {
             volume: volume.name.clone(),
             node: volume.owner.node?,
             access,
-            allows_readers: false,
+            target: Default::default(),
             hold,
         })
     }

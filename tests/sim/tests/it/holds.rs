@@ -90,7 +90,8 @@ fn mixed_data_is_neither_backed_up_nor_deployed_until_its_restore_is_continued()
     let view = world.query(GetVolume("aa".to_owned())).unwrap();
     assert_eq!(view.unfinished_restore.as_deref(), Some("1"));
     let (node, access) = (view.volume.owner.node.unwrap(), VolumeAccessKind::BackUp);
-    let backup = AccessVolume { volume: "aa".to_owned(), node, access, allows_readers: false, hold: None };
+    let backup =
+        AccessVolume { volume: "aa".to_owned(), node, access, target: Default::default(), hold: None };
     let deploy = deploy_request(&stack("shop", &[&with_volumes("shop_db", 1, &["bb"])]));
     for error in [world.command(backup.clone()).unwrap_err(), world.command(deploy).unwrap_err()] {
         assert!(error.to_string().contains("unfinished restore"), "{error}");

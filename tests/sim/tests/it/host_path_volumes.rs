@@ -16,13 +16,13 @@ use swarm_sim::script::specs::{self, deploy_request, with_volumes};
 use crate::stacks::{deploy_and_wait, roll_back, wait_for};
 use crate::volumes::{move_to, volume};
 
-const VOLUME_NAME: &str = "shop.data";
+pub const VOLUME_NAME: &str = "shop.data";
 
-fn host_path(node: NodeId, path: &str) -> VolumeHostPath {
+pub fn host_path(node: NodeId, path: &str) -> VolumeHostPath {
     VolumeHostPath { node, path: path.to_owned(), is_file: false }
 }
 
-fn shop(directory: VolumeHostPath) -> StackSpec {
+pub fn shop(directory: VolumeHostPath) -> StackSpec {
     let (name, scope) = (VOLUME_NAME.to_owned(), VolumeScope::Single);
     let data = VolumeSpec { name, labels: [].into(), scope, warm_copies: 0, host_path: Some(directory) };
     StackSpec { volumes: vec![data], ..specs::stack("shop", &[&with_volumes("db", 1, &[VOLUME_NAME])]) }
@@ -36,7 +36,7 @@ fn world() -> (TestWorld, NodeId, NodeId) {
 }
 
 /// Returns the host path in the running task's assignment.
-fn mounted_source(world: &mut TestWorld) -> Option<HostSource> {
+pub fn mounted_source(world: &mut TestWorld) -> Option<HostSource> {
     world.wait_running("db", 1);
     let task = world.running("db")[0].task.id;
     let entry =
@@ -44,7 +44,7 @@ fn mounted_source(world: &mut TestWorld) -> Option<HostSource> {
     entry.assignment.volume_sources.get(VOLUME_NAME).cloned()
 }
 
-fn allow_bind_path(world: &mut TestWorld, path: &str) {
+pub fn allow_bind_path(world: &mut TestWorld, path: &str) {
     world
         .command(SetBindPaths { add: vec![path.to_owned()], remove: Vec::new() })
         .expect("the path is valid");
@@ -134,7 +134,7 @@ fn deployers_have_the_permissions_of_a_bind_mount() {
             volume: VOLUME_NAME.to_owned(),
             node,
             access: visit,
-            allows_readers: false,
+            target: Default::default(),
             hold: None,
         })
     }

@@ -50,6 +50,7 @@ mod stacks;
 mod start_order;
 mod stop_order;
 mod stopped;
+mod transient_mounts;
 mod update_capacity;
 mod updates;
 mod volumes;

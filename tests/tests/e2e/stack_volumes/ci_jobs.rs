@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use swarm_tests::e2e::{Cluster, Options, Output};
+use swarm_tests::e2e::{Cluster, Options, Output, eventually};
 
 use super::FAST_DEPLOY_KEYS;
 
@@ -47,6 +47,15 @@ impl<'a> Checkout<'a> {
     #[track_caller]
     fn data(&self) -> String {
         self.run(0, "compose exec -T db ls /data").stdout
+    }
+
+    #[track_caller]
+    fn await_data(&self, expected: &str) {
+        eventually("db runs with its data", || {
+            let mut command = self.cluster.ctl_command(1, "compose exec -T db ls /data");
+            let output = Output::of(command.current_dir(&self.root));
+            (output.stdout == expected).then_some(()).ok_or_else(|| format!("{output:?}"))
+        });
     }
 }
 
@@ -133,7 +142,7 @@ fn check_reset(cluster: &Cluster) {
 fn a_conversion_loses_nothing_silently() {
     let cluster = Cluster::with(Options { nodes: 1, ..Options::default() }).with_busybox();
     check_running_service(&cluster);
-    check_failed_import(&cluster);
+    check_later_checkouts(&cluster);
     check_unreadable_directory(&cluster);
     check_refused_run(&cluster);
     check_abandoned_data(&cluster);
@@ -142,44 +151,48 @@ fn a_conversion_loses_nothing_silently() {
     cluster.finish();
 }
 
-fn check_running_service(cluster: &Cluster) {
-    let checkout = |directory| Checkout::new(cluster, directory, DATA, "command: 'true'");
-    let job = checkout("live/1");
+/// Leaves `db` running on a transient mount with the file `rows`.
+fn start_on_checkout<'a>(cluster: &'a Cluster, directory: &str) -> Checkout<'a> {
+    let job = Checkout::new(cluster, directory, DATA, "command: 'true'");
     job.run(0, "compose up --exit-code-from test db test");
     job.run(0, "compose start db").assert_stderr("to a volume: swarmctl up");
     job.run(0, "compose exec -T db touch /data/rows");
-    job.run(0, &format!("volume backup live.data --to {} --every 1h", cluster.path("")));
-    job.run(1, "compose run -d db").assert_stderr("still uses the checkout");
-    checkout("live/2").run(1, "compose run --rm db true").assert_stderr("first: swarmctl up");
-    let mut up = cluster.ctl_command(1, "up");
-    up.env_remove("SWARMCTL_PROJECT_FILES").env("TMPDIR", "/nonexistent").current_dir(&job.root);
-    Output::of(&mut up).assert_exit(1, "TMPDIR");
-    assert_eq!(job.data(), "rows\n");
-    job.run(0, "up");
+    job
+}
+
+fn check_running_service(cluster: &Cluster) {
+    let first = start_on_checkout(cluster, "live/1");
+    first.run(0, &format!("volume backup live.data --to {} --every 1h", cluster.path("")));
+    let job = Checkout::new(cluster, "live/2", DATA, "command: 'true'");
+    job.write("data/seed", "");
+    job.run(0, "compose run --rm db touch /data/more");
+    fs::remove_dir_all(&first.root).unwrap();
+    job.await_data("more\nrows\nseed\n");
     assert!(job.run(0, "volume backups").stdout.contains("live.data"));
 }
 
-fn check_failed_import(cluster: &Cluster) {
-    Checkout::new(cluster, "retry/1", DATA, DATA).run(0, "compose run --rm test touch /data/rows");
-    let failing = Checkout::new(cluster, "retry/2", DATA, DATA);
-    let nowhere = "services: {db: {deploy: {placement: {constraints: [node.labels.disk==none]}}}}";
-    failing.write("compose.override.yaml", nowhere);
-    failing.run(1, "up").assert_stderr("the data is still in");
-    let job = Checkout::new(cluster, "retry/3", DATA, DATA);
-    job.write("data/seed", "");
-    job.run(0, "up");
-    assert_eq!(job.data(), "rows\n");
-    assert!(!job.run(0, "config ls").stdout.contains("pending-copies"));
+fn check_later_checkouts(cluster: &Cluster) {
+    for (first, second) in [("reused/1", "reused/1"), ("deleted/1", "deleted/2")] {
+        let job = Checkout::new(cluster, first, DATA, DATA);
+        job.write("data/seed", "1");
+        job.run(0, "compose run --rm test touch /data/rows");
+        fs::remove_dir_all(&job.root).unwrap();
+        let job = Checkout::new(cluster, second, DATA, DATA);
+        job.write("data/seed", "2");
+        job.run(0, "compose run --rm test true");
+        job.run(0, "up");
+        assert_eq!(job.run(0, "compose exec -T db cat /data/rows /data/seed").stdout, "2");
+    }
 }
 
 fn check_unreadable_directory(cluster: &Cluster) {
-    let first = Checkout::new(cluster, "unread/1", DATA, DATA);
-    first.run(0, "compose run --rm test touch /data/rows");
+    let first = start_on_checkout(cluster, "unread/1");
     let (data, aside) = (first.root.join("data"), first.root.join("aside"));
     fs::rename(&data, &aside).and_then(|()| std::os::unix::fs::symlink("data", &data)).unwrap();
     let job = Checkout::new(cluster, "unread/2", DATA, DATA);
     job.run(1, "up").assert_stderr("cannot open");
     fs::remove_file(&data).and_then(|()| fs::rename(&aside, &data)).unwrap();
+    job.await_data("rows\n");
     job.run(0, "up");
     assert_eq!(job.data(), "rows\n");
 }
@@ -202,7 +215,10 @@ fn check_abandoned_data(cluster: &Cluster) {
     run("gone/1", "compose run --rm test touch /data/rows");
     run("gone/2", "compose run --rm test touch /data/rows").assert_stderr("gone/1/data stay there");
     run("gone/2", "down -v").assert_stderr("--project-volumes");
-    run("gone/3", "up").assert_stderr("no longer exists");
+    run("gone/3", "up");
+    assert_eq!(run("gone/3", "compose exec -T db ls /data").stdout, "rows\n");
+    fs::remove_dir_all(start_on_checkout(cluster, "lost/1").root).unwrap();
+    run("lost/2", "up").assert_stderr("no longer exists");
 }
 
 fn check_edits(cluster: &Cluster) {

@@ -182,7 +182,7 @@ pub fn remove_copy(check: &ScopeCheck<'_, '_>, command: &mut RemoveCopy) -> Verd
 }
 
 pub fn access_volume(check: &ScopeCheck<'_, '_>, command: &mut AccessVolume) -> Verdict {
-    let AccessVolume { volume, access, node: _, allows_readers: _, hold: _ } = command;
+    let AccessVolume { volume, access, node: _, target: _, hold: _ } = command;
     match access {
         VolumeAccessKind::Export | VolumeAccessKind::BackUp => {
             check.check_own(ResourceKind::Volume, volume)?

@@ -354,8 +354,9 @@ fn a_link_that_an_admin_added_stays_through_deployments() {
 
 fn volume_commands(name: &str) -> Vec<AnyCommand> {
     let (volume, node) = (|| name.to_owned(), node(1).id);
-    let access =
-        |access| AccessVolume { volume: volume(), node, access, allows_readers: false, hold: None }.into();
+    let access = |access| {
+        AccessVolume { volume: volume(), node, access, target: Default::default(), hold: None }.into()
+    };
     let (max_pause, max_rate_bytes) = (None, None);
     vec![
         access(VolumeAccessKind::Import),
@@ -405,7 +406,7 @@ fn a_foreign_target_is_not_found_by_name_id_or_prefix() {
                 volume: name.to_owned(),
                 node: node(1).id,
                 access,
-                allows_readers: false,
+                target: Default::default(),
                 hold: None,
             }
             .into(),
@@ -452,7 +453,7 @@ fn commands_on_shared_objects_are_denied() {
     let (volume, access) = ("shop_data".to_owned(), VolumeAccessKind::Export);
     world.assert_rejected(
         "export",
-        AccessVolume { volume, node: node(1).id, access, allows_readers: false, hold: None },
+        AccessVolume { volume, node: node(1).id, access, target: Default::default(), hold: None },
     );
 }
 

@@ -57,6 +57,7 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
         | Action::SetDesired { .. }
         | Action::SetUnleased { .. }
         | Action::SetAsleep { .. }
+        | Action::UpdateTransientMount { hold: None, .. }
         | Action::SetFallbackFiles { .. }
         | Action::RecordStart { .. }
         | Action::CreateHold(_)
@@ -290,6 +291,10 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
         Action::SetVolumeHostPath { volume: name, directory } => {
             let location = format!("{}:{}", host(&directory.node), directory.path);
             volume(Verb::Update, name, Detail::Options(vec![FieldChange::new("directory", "", location)]))
+        }
+        Action::UpdateTransientMount { volume: name, hold: Some(_), .. } => {
+            let path = store.volume(name)?.host_path.as_ref()?.path.clone();
+            volume(Verb::Update, name, Detail::Options(vec![FieldChange::new("directory", path, "")]))
         }
         Action::SetWarmCopies { volume: name, copies } => {
             let before = store.volume(name)?.warm_copies;

@@ -37,7 +37,7 @@ fn only_storage_that_may_have_data_pins_a_service() {
             if history == "imported" {
                 let (volume, access) = ("data".to_owned(), VolumeAccessKind::Import);
                 world
-                    .command(AccessVolume { volume, node, access, allows_readers: false, hold: None })
+                    .command(AccessVolume { volume, node, access, target: Default::default(), hold: None })
                     .unwrap();
             }
             let mut repaired = spec(kind, true);
