@@ -1,7 +1,7 @@
 //! Decides whether the directory of a transient mount, or its copy in the volume store, has the containers' newest output.
 //!
 //! A runner may reuse the path for a new checkout, or clean it. The node therefore records one entry that containers
-//! wrote. While that entry is unchanged, the directory is the one that was copied.
+//! wrote. While that entry exists, the directory is the one that was copied.
 
 use std::ffi::OsStr;
 use std::fs::{self, Metadata};
@@ -43,22 +43,26 @@ impl VolumeStore {
             // A full disk must not stop the task. Without the record, every file counts as output.
             let _ = fs::write(&record, path).or_else(|_| fs::remove_file(&record));
         }
-        if self.written_since(volume).is_some() {
-            return Ok(());
-        }
-        ignore_not_found(fs::remove_file(self.current_record(volume)))
+        remove_record(&self.current_record(volume))
     }
 
     /// `output` comes from [`Self::find_output`], if the directory was copied.
     pub(crate) fn mark_copy_current(&self, volume: &str, output: Option<&[u8]>) -> io::Result<()> {
         output.map_or(Ok(()), |it| fs::write(self.output_record(volume), it))?;
         fs::write(self.current_record(volume), "")?;
-        ignore_not_found(fs::remove_file(self.start_record(volume)))
+        remove_record(&self.start_record(volume))
+    }
+
+    /// Makes the next copy take the host path as it is, e.g. after a restore.
+    pub(super) fn mark_all_as_output(&self, volume: &str, path: &str) -> io::Result<()> {
+        self.mark_copy_outdated(volume, path)?;
+        ignore_not_found(fs::File::open(self.start_record(volume)).and_then(|it| it.set_modified(UNIX_EPOCH)))
     }
 
     pub(super) fn forget_stored_copy(&self, volume: &str) -> io::Result<()> {
-        let records = [self.current_record(volume), self.start_record(volume), self.output_record(volume)];
-        records.iter().filter(|it| it.exists()).try_for_each(|it| ignore_not_found(fs::remove_file(it)))
+        remove_record(&self.current_record(volume))?;
+        remove_record(&self.start_record(volume))?;
+        remove_record(&self.output_record(volume))
     }
 
     /// Describes an entry that containers wrote below `root`. `None` means that the stored copy should stay.
@@ -111,7 +115,14 @@ fn has_changed(metadata: &Metadata, since: SystemTime) -> bool {
     UNIX_EPOCH + Duration::new(seconds, nanos) >= since
 }
 
+/// A file keeps its creation time when the job edits it, but not when git restores it.
 fn describe(path: &Path, metadata: &Metadata) -> Vec<u8> {
-    [format!("{}.{} ", metadata.mtime(), metadata.mtime_nsec()).as_bytes(), path.as_os_str().as_bytes()]
-        .concat()
+    let time = metadata.created().ok().filter(|_| !metadata.is_dir()).or_else(|| metadata.modified().ok());
+    let nanos = time.and_then(|it| it.duration_since(UNIX_EPOCH).ok()).unwrap_or_default().as_nanos();
+    [format!("{nanos} ").as_bytes(), path.as_os_str().as_bytes()].concat()
+}
+
+/// On a read-only file system, even the removal of a missing file fails.
+fn remove_record(path: &Path) -> io::Result<()> {
+    if path.exists() { ignore_not_found(fs::remove_file(path)) } else { Ok(()) }
 }

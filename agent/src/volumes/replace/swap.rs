@@ -36,6 +36,9 @@ impl VolumeStore {
         // The periodic scan may have recorded the old directory again.
         self.forget_identity(&record.volume)?;
         self.accept_host_path(&record.volume);
+        if let Some(path) = &record.target.host_path {
+            self.mark_all_as_output(&record.volume, path)?;
+        }
         let old_data = dispose(&record, &slot).map_err(failed)?;
         claim.advance(if old_data == OldData::InTrash { Phase::Kept } else { Phase::Deleting })?;
         Ok(old_data)

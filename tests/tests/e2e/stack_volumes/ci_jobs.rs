@@ -143,6 +143,7 @@ fn a_conversion_loses_nothing_silently() {
     let cluster = Cluster::with(Options { nodes: 1, ..Options::default() }).with_busybox();
     check_running_service(&cluster);
     check_later_checkouts(&cluster);
+    check_changes_after_a_run(&cluster);
     check_unreadable_directory(&cluster);
     check_refused_run(&cluster);
     check_abandoned_data(&cluster);
@@ -183,6 +184,23 @@ fn check_later_checkouts(cluster: &Cluster) {
         job.run(0, "up");
         assert_eq!(job.run(0, "compose exec -T db cat /data/rows /data/seed").stdout, "2");
     }
+}
+
+fn check_changes_after_a_run(cluster: &Cluster) {
+    let job = Checkout::new(cluster, "changed/1", DATA, DATA);
+    job.run(0, "compose run --rm test touch /data/rows");
+    job.write("data/rows", "edited");
+    job.run(0, "up");
+    assert_eq!(job.run(0, "compose exec -T db cat /data/rows").stdout, "edited");
+
+    let archive = cluster.path("rows.tar");
+    fs::write(&archive, job.run(0, "volume export changed.data").stdout).unwrap();
+    let job = Checkout::new(cluster, "imported/1", DATA, DATA);
+    job.run(0, "compose run --rm test touch /data/old");
+    job.run(0, &format!("volume import --force imported.data {archive}"));
+    job.run(0, "compose run --rm test true");
+    job.run(0, "up");
+    assert_eq!(job.data(), "rows\n");
 }
 
 fn check_unreadable_directory(cluster: &Cluster) {
