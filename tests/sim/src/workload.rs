@@ -236,19 +236,32 @@ impl World {
             self.run_proxies();
         }
         if !self.faults_enabled {
-            return;
+            return self.upgrade_outdated_hosts();
         }
         let host = self.rngs.get("upgrades").below(self.hosts.len() * 4);
         if host < self.hosts.len()
             && self.workload.format_of(host) < STATE_FORMAT
             && !self.has_format_mutation()
         {
-            self.workload.upgraded_hosts.insert(host);
-            self.kill_agent(host);
-            self.start_agent(host);
+            self.upgrade_host(host);
         }
         if self.workload.backup.is_none() && self.rngs.get("state backups").per_mille(40) {
             self.back_up_state();
+        }
+    }
+
+    fn upgrade_host(&mut self, host: usize) {
+        self.workload.upgraded_hosts.insert(host);
+        self.kill_agent(host);
+        self.start_agent(host);
+    }
+
+    /// A worker that was down while the state format changed gets no new tasks until the operator upgrades it.
+    fn upgrade_outdated_hosts(&mut self) {
+        for host in 0..self.hosts.len() {
+            if self.hosts[host].agent.is_some() && self.workload.format_of(host) < self.committed.format() {
+                self.upgrade_host(host);
+            }
         }
     }
 
