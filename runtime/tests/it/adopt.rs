@@ -174,6 +174,10 @@ fn killing_the_daemon_during_a_start_leaves_nothing_behind() {
     for pid in shims_under(host.home.path().to_str().unwrap()) {
         wait_for_exit(pid);
     }
+    wait_until("the spawners of the killed daemons to exit", || {
+        host.runtime.remove_cgroup_parent();
+        !host.hierarchies().any(|path| path.exists())
+    });
 }
 
 #[test]

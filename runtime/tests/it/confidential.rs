@@ -75,7 +75,11 @@ fn files_are_replaced_in_a_running_container() {
         host.wait_for_line("renewed", new.trim());
     }
     let mounts = fs::read_to_string(format!("/proc/{}/mountinfo", container.init_pid())).unwrap();
-    assert_eq!(mounts.lines().filter(|line| line.contains(" /two ")).count(), 1, "{mounts}");
+    // Before Linux 6.5, an atomic replacement can only cover the old mount.
+    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
+    let version = release.split(['.', '-']).take(2).map(|number| number.parse::<u32>().unwrap());
+    let expected = if version.lt([6, 5]) { 4 } else { 1 };
+    assert_eq!(mounts.lines().filter(|line| line.contains(" /two ")).count(), expected, "{mounts}");
     container.kill().unwrap();
     host.finish(&container);
     assert!(container.update_files(&[file("/two", "")]).is_err());

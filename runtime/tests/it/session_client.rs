@@ -8,8 +8,7 @@ use rustix::io::Errno;
 use swarm_runtime::{Container, ExecSpec, Session, SessionError, SessionEvent, StdioStreams, WindowSize};
 use swarm_test_support::Deadline;
 
-/// How long a command may produce no output or event.
-const READ_TIMEOUT: Timespec = Timespec { tv_sec: 60, tv_nsec: 0 };
+use crate::support::WAIT_TIMEOUT;
 
 /// A session with the output and events that were read from it so far.
 pub struct SessionClient {
@@ -63,7 +62,7 @@ impl SessionClient {
     }
 
     pub fn wait_for(&mut self, text: &str) {
-        let deadline = Deadline::start();
+        let deadline = Deadline::after(*WAIT_TIMEOUT);
         while !self.stdout.contains(text) {
             deadline.check(text);
             assert!(self.read_more().is_none(), "it ended without {text:?}: {:?}", self.stdout);
@@ -71,7 +70,7 @@ impl SessionClient {
     }
 
     pub fn wait_exit(&mut self) -> (i32, Option<i32>) {
-        let deadline = Deadline::start();
+        let deadline = Deadline::after(*WAIT_TIMEOUT);
         loop {
             deadline.check("the session to end");
             if let Some(ended) = self.read_more() {
@@ -86,7 +85,8 @@ impl SessionClient {
             [Some(self.session.as_fd()), stdout.as_ref().map(AsFd::as_fd), stderr.as_ref().map(AsFd::as_fd)];
         let mut files: Vec<_> =
             files.into_iter().flatten().map(|file| PollFd::from_borrowed_fd(file, PollFlags::IN)).collect();
-        assert!(poll(&mut files, Some(&READ_TIMEOUT)).unwrap() > 0, "nothing happens: {:?}", self.stdout);
+        let timeout = Timespec::try_from(*WAIT_TIMEOUT).unwrap();
+        assert!(poll(&mut files, Some(&timeout)).unwrap() > 0, "nothing happens: {:?}", self.stdout);
         // Read the event first, so that all output from before an exit is drained below.
         let event = match self.session.next_event() {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => None,

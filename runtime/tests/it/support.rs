@@ -4,7 +4,9 @@ use std::fs;
 use std::os::fd::AsFd;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use swarm_runtime::logs::{ReadOptions, Stream};
@@ -12,7 +14,10 @@ use swarm_runtime::{Container, ContainerSpec, Exit, Mount, Outcome, Runtime, Run
 use swarm_test_support::Deadline;
 use tempfile::TempDir;
 
-const WAIT_TIMEOUT: Timespec = Timespec { tv_sec: 60, tv_nsec: 0 };
+pub static WAIT_TIMEOUT: LazyLock<Duration> = LazyLock::new(|| {
+    // An emulated processor takes minutes for the tests that print many lines.
+    Duration::from_mins(if std::env::var_os("SWARM_TEST_EMULATED").is_some() { 10 } else { 1 })
+});
 
 static NEXT_HOST_ID: AtomicU32 = AtomicU32::new(0);
 
@@ -113,7 +118,7 @@ impl Host {
 
     pub fn wait_for_line(&self, id: &str, text: &str) {
         let mut reader = self.runtime.log_reader(id, ReadOptions::default());
-        let deadline = Deadline::start();
+        let deadline = Deadline::after(*WAIT_TIMEOUT);
         loop {
             for entry in reader.read_batch().unwrap() {
                 if String::from_utf8_lossy(&entry.bytes).contains(text) {
@@ -121,7 +126,7 @@ impl Host {
                 }
             }
             deadline.check(&format!("{id} to print {text:?}"));
-            std::thread::sleep(std::time::Duration::from_millis(2));
+            std::thread::sleep(Duration::from_millis(2));
         }
     }
 
@@ -137,7 +142,7 @@ impl Host {
         error.to_string()
     }
 
-    fn hierarchies(&self) -> impl Iterator<Item = PathBuf> {
+    pub fn hierarchies(&self) -> impl Iterator<Item = PathBuf> {
         let root = PathBuf::from("/sys/fs/cgroup");
         let mounts = fs::read_dir(&root).unwrap().map(|entry| entry.unwrap().path());
         let all = std::iter::once(root).chain(mounts.filter(|path| path.is_dir()));
@@ -189,7 +194,8 @@ fn config(home: &Path, cgroup_parent: &str) -> RuntimeConfig {
 
 pub fn wait(container: &Container) -> Outcome {
     let shim = container.shim_pidfd();
-    let ended = poll(&mut [PollFd::new(&shim.as_fd(), PollFlags::IN)], Some(&WAIT_TIMEOUT)).unwrap();
+    let timeout = Timespec::try_from(*WAIT_TIMEOUT).unwrap();
+    let ended = poll(&mut [PollFd::new(&shim.as_fd(), PollFlags::IN)], Some(&timeout)).unwrap();
     assert_eq!(ended, 1, "{} does not end", container.id());
     container.exit_status().unwrap().unwrap()
 }
