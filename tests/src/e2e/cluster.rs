@@ -38,10 +38,14 @@ pub struct Options {
     pub registry: bool,
     /// The number of nodes, from node 1, that have a small disk that can be filled.
     pub small_disks: u16,
+    /// The size of those disks, or `None` for the default.
+    pub disk_bytes: Option<u64>,
     /// Whether the data directories of all nodes are on tmpfs.
     pub in_memory: bool,
     /// The directory of the `swarmd` that the nodes start with, or `None` to use this build.
     pub programs: Option<PathBuf>,
+    /// The `swarmctl` that runs the commands, or `None` to use this build.
+    pub swarmctl: Option<PathBuf>,
 }
 
 /// Nodes are numbered from 1, and node 1 is the first manager. The test machine acts as a client across the bridge.
@@ -98,8 +102,12 @@ impl Cluster {
         for number in 1..=cluster.options.small_disks.max(in_memory) {
             let directory = cluster.data(number);
             std::fs::create_dir_all(&directory).expect("a directory");
-            let mount = if in_memory > 0 { SmallDisk::in_memory } else { SmallDisk::mount };
-            cluster.node(number).disk = Some(mount(&directory).expect("a disk"));
+            let disk = match cluster.options.disk_bytes {
+                _ if in_memory > 0 => SmallDisk::in_memory(&directory),
+                Some(bytes) => SmallDisk::with_size(&directory, bytes),
+                None => SmallDisk::mount(&directory),
+            };
+            cluster.node(number).disk = Some(disk.expect("a disk"));
         }
         for number in 1..=cluster.options.nodes {
             // An earlier test with the same PID may have left empty cgroups, which `finish` would report as leaks.

@@ -22,8 +22,13 @@ pub struct SmallDisk {
 impl SmallDisk {
     /// Mounts a new ext4 image on the empty `directory`. The image file is stored next to the directory.
     pub fn mount(directory: &Path) -> anyhow::Result<Self> {
+        Self::with_size(directory, DISK_BYTES)
+    }
+
+    /// Like [`Self::mount`], with another size.
+    pub fn with_size(directory: &Path, bytes: u64) -> anyhow::Result<Self> {
         let image = directory.with_extension("ext4");
-        File::create(&image)?.set_len(DISK_BYTES)?;
+        File::create(&image)?.set_len(bytes)?;
         run(Command::new("mkfs.ext4").args(["-q", "-m", "0", "-F"]).arg(&image))?;
         run(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(directory))?;
         Ok(Self { directory: directory.to_owned() })

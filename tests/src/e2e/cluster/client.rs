@@ -52,7 +52,8 @@ impl Cluster {
 
     /// Builds a `swarmctl` command for a node without running it.
     pub fn ctl_command(&self, number: u16, arguments: impl Arguments) -> Command {
-        let mut command = self.base_command(&binary("swarmctl"), number);
+        let swarmctl = self.options.swarmctl.clone().unwrap_or_else(|| binary("swarmctl"));
+        let mut command = self.base_command(&swarmctl, number);
         let words = arguments.words();
         match &words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
             ["service", "create", rest @ ..] => {
