@@ -34,6 +34,7 @@ pub mod store;
 pub mod submit;
 pub mod undo;
 pub mod up;
+pub mod visitors;
 pub mod volume;
 pub mod wake;
 

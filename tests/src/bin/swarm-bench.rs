@@ -11,7 +11,7 @@ use swarm_tests::bench::supervisor::supervise;
 use swarm_tests::bench::{
     backup, balance, build, commit, dashboard, docker_api, exec, failover, fleet, idle, ingress, logs, moves,
     network, node_loss, outliers, overview, peer_distribution, placement, preview, ready, rebuild, scheduler,
-    secret, shop, start, store, submit, undo, up, volume, wake,
+    secret, shop, start, store, submit, undo, up, visitors, volume, wake,
 };
 use tracing_subscriber::EnvFilter;
 
@@ -82,6 +82,8 @@ enum Benchmark {
     Ingress(ingress::Options),
     /// Failed and slow requests when some replicas are bad, against HAProxy and nginx (root)
     Outliers(outliers::Options),
+    /// Failed requests and false reports in releases, drains and scale-downs of real applications, against Docker Compose (root)
+    Visitors(visitors::Options),
     /// What the manager of a large fleet spends at rest, with a view open, and on changes in many networks
     Steady(fleet::steady::Options),
     /// `up` of many services, new or unchanged, or of five services against Docker Compose (root)
@@ -134,6 +136,7 @@ impl Benchmark {
             Self::Dashboard(_) => cluster(&[BUSYBOX, IP, Program::debian("chromium", "chromium")]),
             Self::Balance(_) => cluster(&[DEMO, Program::debian("nft", "nftables")]),
             Self::Outliers(_) => cluster(&[DEMO, HAPROXY, NGINX]),
+            Self::Visitors(_) => cluster(&visitors::PROGRAMS),
             Self::Preview(_) => cluster(&[DEMO, BUSYBOX]),
             Self::Shop(_) => cluster(&[CURL]),
             Self::DockerApi(_) | Self::Ready(_) => [cluster(&[BUSYBOX]), DOCKER.into()].concat(),
@@ -207,6 +210,7 @@ fn run(arguments: &Arguments) -> anyhow::Result<()> {
         Benchmark::Idle(options) => idle::run(options)?,
         Benchmark::Ingress(options) => ingress::run(options)?,
         Benchmark::Outliers(options) => outliers::run(options)?,
+        Benchmark::Visitors(options) => visitors::run(options)?,
         Benchmark::Steady(options) => fleet::steady::run(options)?,
         Benchmark::Up(options) => up::run(options)?,
         Benchmark::Preview(options) => preview::run(options)?,

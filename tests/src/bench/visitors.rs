@@ -1,0 +1,124 @@
+//! Measures what the visitors of ordinary Compose applications see during releases, drains and scale-downs, and whether
+//! the cluster reports the truth. `docs/internals/benchmarks.md` describes the method.
+
+mod client;
+mod docker;
+mod etcd;
+mod files;
+mod hosts;
+mod observe;
+mod row;
+mod shops;
+mod summary;
+
+use std::fmt;
+use std::path::PathBuf;
+use std::process::Command;
+
+use anyhow::{Context, ensure};
+use clap::ValueEnum;
+
+use self::files::Shape;
+use super::Report;
+use super::process::{load_average, output};
+use super::programs::{BUSYBOX, POSTGRES, Program};
+
+/// The containers see only the programs in `/usr`.
+pub const PROGRAMS: [Program; 7] = [
+    BUSYBOX,
+    POSTGRES,
+    Program::debian("/usr/sbin/nginx", "nginx"),
+    Program::debian("/usr/bin/gunicorn", "gunicorn"),
+    Program::debian("/usr/bin/redis-server", "redis-server"),
+    Program::debian("/usr/bin/etcd", "etcd-server"),
+    Program::debian("mkfs.ext4", "e2fsprogs"),
+];
+
+#[derive(Debug, clap::Args)]
+pub struct Options {
+    /// Only these shapes: the routed service, the replicas and an optional health check, e.g. app-1,nginx-2-check
+    #[arg(long, value_delimiter = ',', value_parser = Shape::parse)]
+    shapes: Vec<Shape>,
+    /// Only these events
+    #[arg(long, value_delimiter = ',')]
+    events: Vec<Event>,
+    /// Requests per second to each site
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=50))]
+    rate: u32,
+    /// Directory with the swarmd and swarmctl to measure [default: the directory of swarm-bench]
+    #[arg(long, value_name = "DIRECTORY")]
+    programs: Option<PathBuf>,
+    /// Leave out the comparison with Docker Compose
+    #[arg(long)]
+    no_docker: bool,
+    /// Copy the daemons' logs to this directory after the last event
+    #[arg(long, value_name = "DIRECTORY")]
+    logs: Option<PathBuf>,
+}
+
+/// The events run in this order. The drain needs the first placement, and the migration cannot be undone.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Event {
+    Drain,
+    Good,
+    ScaleDown,
+    Bad,
+    Migration,
+    EtcdImage,
+    EtcdDrain,
+}
+
+impl Event {
+    /// Whether the event should fail no request.
+    fn is_harmless(self) -> bool {
+        matches!(self, Self::Drain | Self::Good | Self::ScaleDown)
+    }
+
+    fn is_for_etcd(self) -> bool {
+        matches!(self, Self::EtcdImage | Self::EtcdDrain)
+    }
+
+    fn announce(self) {
+        eprintln!("{:.0} event {self}, load average {}", jiff::Timestamp::now(), load_average());
+    }
+}
+
+impl fmt::Display for Event {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(self.to_possible_value().expect("no event is hidden").get_name())
+    }
+}
+
+/// Panics if a site does not work before an event, or its database cannot be read afterwards.
+pub fn run(options: &Options) -> anyhow::Result<Report> {
+    output(Command::new("/usr/bin/python3").args(["-c", "import flask, psycopg2, redis"])).context(
+        "Python modules not found; run apt-get install python3-flask python3-psycopg2 python3-redis",
+    )?;
+    for program in options.programs.iter().flat_map(|it| [it.join("swarmd"), it.join("swarmctl")]) {
+        ensure!(program.is_file(), "{} not found", program.display());
+    }
+    let shapes = select(Shape::all(), &options.shapes);
+    let events = select(Event::value_variants().iter().copied(), &options.events);
+    let (etcd_events, shop_events): (Vec<Event>, Vec<Event>) = events.iter().partition(|it| it.is_for_etcd());
+    let cluster = hosts::start(options.programs.as_deref());
+    let images: Vec<PathBuf> = files::images()?.iter().map(|image| cluster.load(image)).collect();
+    let mut rows = Vec::new();
+    if !shop_events.is_empty() {
+        rows.extend(shops::run(&cluster, &shapes, &shop_events, options.rate));
+    }
+    if !etcd_events.is_empty() {
+        rows.extend(etcd::run(&cluster, &etcd_events, options.rate));
+    }
+    if let Some(directory) = &options.logs {
+        cluster.copy_logs(directory);
+    }
+    if events.contains(&Event::Good) && !options.no_docker {
+        rows.extend(docker::run(&cluster, &images, &shapes, options.rate)?);
+    }
+    cluster.finish();
+    Ok(summary::summarize(&rows))
+}
+
+fn select<T: PartialEq>(all: impl Iterator<Item = T>, selected: &[T]) -> Vec<T> {
+    all.filter(|it| selected.is_empty() || selected.contains(it)).collect()
+}
