@@ -73,6 +73,17 @@ pub fn read(project: &Project, shared: &SharedObjects, stack: &Stack) -> Result<
     for (key, volume) in project.entries("volumes") {
         let within = |error: Error| within(error).under_key(key).under_key("volumes");
         let (name, own) = (volume.text_of("name"), backup_settings(volume));
+        if name.contains("{{")
+            && !volume.is_true("external")
+            && own.map_or(backups.default.is_some(), |it| !matches!(merge(&defaults, it), Ok(None)))
+        {
+            let error = own.unwrap_or(volume).error("is not supported for a volume whose name is a template");
+            return Err(within(
+                error.advice(
+                    "set `x-swarm: {backup: false}` on the volume; see swarmctl volume backup --help",
+                ),
+            ));
+        }
         let obstacle = if !stack.volumes.contains_key(name) {
             Some("an external, NFS or bind volume")
         } else {

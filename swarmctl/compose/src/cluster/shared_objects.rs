@@ -116,8 +116,9 @@ pub fn read(project: &Project, stack: &mut Stack) -> Result<SharedObjects, Error
                 subject: NoteSubject::Section(path),
             });
         }
-        let is_stack_volume = draft.kind.is_none() && !node.is_true("external");
         let name = node.text_of("name").to_owned();
+        // The nodes create the volumes of a templated name, one for each replica.
+        let is_stack_volume = draft.kind.is_none() && !node.is_true("external") && !name.contains("{{");
         let kind = draft
             .kind
             .unwrap_or_else(|| LocalVolume { kind: MountKind::volume(name.clone()), read_only: false });

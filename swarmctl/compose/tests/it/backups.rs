@@ -84,3 +84,13 @@ fn a_misspelled_schedule_gets_a_note() {
         }
     }
 }
+
+#[test]
+fn a_per_slot_volume_is_no_stack_volume_and_must_opt_out_of_the_default_backup() {
+    let name = "name: 'data-{{.Task.Slot}}'";
+    assert!(translate(DEFAULT, name).unwrap_err().contains("whose name is a template"));
+    for (top, more) in [("", ""), (DEFAULT, "x-swarm: {backup: false}"), (DEFAULT, "external: true")] {
+        let stack = translate(top, &format!("{name}, {more}")).unwrap();
+        assert_eq!(Vec::from_iter(stack.volumes.keys()), ["shop_bb", "shop_logs"]);
+    }
+}
