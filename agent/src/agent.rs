@@ -280,6 +280,9 @@ impl CoreDriver {
                 self.run_batch(vec![Event::StopTimeoutSet { task, timeout }]);
                 let _ = reply.send(());
             }
+            CoreQuery::ExecChanged { task, pid, is_running } => {
+                self.run_batch(vec![Event::ExecChanged { task, pid, is_running }]);
+            }
             CoreQuery::RunningTasks(reply) => drop(reply.send(self.core.running_tasks().cloned().collect())),
             CoreQuery::NeededImages(reply) => drop(reply.send(Some(self.core.needed_images()))),
             CoreQuery::Neighbours(reply) => drop(reply.send(self.other_nodes().unwrap_or_default())),

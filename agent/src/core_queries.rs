@@ -2,9 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
+use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use swarm_agent_core::{CheckResult, ImageRefKey};
 use swarm_model::{Assignment, DataPort, TaskId, TaskState};
 use tokio::sync::{mpsc, oneshot};
@@ -21,6 +23,11 @@ pub(crate) enum CoreQuery {
     /// Requests a restart in place. The response is whether the task restarts.
     Restart(TaskId, oneshot::Sender<bool>),
     SetStopTimeout(TaskId, Duration, oneshot::Sender<()>),
+    ExecChanged {
+        task: TaskId,
+        pid: u32,
+        is_running: bool,
+    },
 }
 
 #[derive(Debug, Clone)]
@@ -70,6 +77,21 @@ impl CoreQueries {
     /// Replaces the grace period of the task's next stop. Returns once the agent has recorded the value.
     pub async fn set_stop_timeout(&self, task: TaskId, timeout: Duration) {
         self.query(|reply| CoreQuery::SetStopTimeout(task, timeout, reply)).await;
+    }
+
+    /// Reports an `exec` as running until its process exits, which may be long after its client has detached.
+    pub async fn track_exec(self, task: TaskId, pid: i32) {
+        // An error means that the process has already exited.
+        let Some(Ok(process)) = Pid::from_raw(pid).map(|pid| pidfd_open(pid, PidfdFlags::empty())) else {
+            return;
+        };
+        let report =
+            |is_running| self.0.send(CoreQuery::ExecChanged { task, pid: pid.cast_unsigned(), is_running });
+        // Sending fails only if the agent has stopped.
+        if report(true).await.is_ok() {
+            let _ = crate::pidfd::wait_for_exit(process.as_fd()).await;
+            let _ = report(false).await;
+        }
     }
 
     /// Returns the tasks that are running and meant to keep running.

@@ -7,6 +7,7 @@
 mod backup;
 mod backup_groups;
 mod build;
+mod exec_purpose;
 mod files;
 mod hold;
 mod host_paths;
@@ -173,9 +174,7 @@ impl StreamContext {
         halves: StreamHalves,
     ) -> Result<(), Status> {
         match operation {
-            Some(What::Exec(command)) => {
-                self.relay_session(task, halves, |container| exec(container, command)).await
-            }
+            Some(What::Exec(command)) => self.relay_exec(task, command, halves).await,
             Some(What::Attach(request)) => {
                 let summary = self.queries.task_summary(task).await;
                 let is_lossless = summary.is_some_and(|it| runs_for_its_client(&it.assignment));
@@ -226,6 +225,24 @@ impl StreamContext {
             )
             | None => reject(halves, start_rejection(UNSUPPORTED_MESSAGE.to_owned())).await,
         }
+    }
+
+    async fn relay_exec(
+        &self,
+        task: TaskId,
+        command: wire::ExecCommand,
+        halves: StreamHalves,
+    ) -> Result<(), Status> {
+        let queries = self.queries.clone();
+        let open = move |container: &Container| {
+            let may_migrate = exec_purpose::may_be_migration(&command);
+            let opened = exec(container, command)?;
+            if may_migrate {
+                tokio::spawn(queries.track_exec(task, opened.session.pid()));
+            }
+            Ok(opened)
+        };
+        self.relay_session(task, halves, open).await
     }
 
     async fn restart(&self, task: TaskId, halves: StreamHalves) -> Result<(), Status> {

@@ -90,7 +90,8 @@ impl Container {
 
     /// Lists the containers whose state passes `state_filter`, newest first.
     pub async fn list(cluster: &Cluster, state_filter: fn(ContainerState) -> bool) -> Result<Vec<Self>> {
-        let (services, tasks) = tokio::try_join!(cluster.list_services(), cluster.list_tasks(""))?;
+        let (services, mut tasks) = tokio::try_join!(cluster.list_services(), cluster.list_tasks(""))?;
+        v1::Task::remove_standbys(&mut tasks);
         let (standalone, services): (Vec<_>, Vec<_>) = services.into_iter().partition(is_standalone);
         let mut by_service: BTreeMap<String, Vec<v1::Task>> = BTreeMap::new();
         tasks.into_iter().for_each(|task| by_service.entry(task.service_id.clone()).or_default().push(task));

@@ -1,5 +1,7 @@
 //! Reads the nested, optional fields of API objects, for clients.
 
+use std::collections::BTreeMap;
+
 use swarm_model::{Constraint, Verb};
 
 use crate::v1::{self, TaskState};
@@ -26,6 +28,29 @@ impl v1::Task {
     /// Whether the task runs or is about to run.
     pub fn is_live(&self) -> bool {
         self.desired() <= v1::DesiredState::Running && !self.has_ended()
+    }
+
+    /// Whether the task has passed its checks, and waits only for ports that its service does not declare.
+    pub fn awaits_undeclared_ports(&self) -> bool {
+        let ports = self.status.as_ref().and_then(|status| status.ports.as_ref());
+        self.state() == TaskState::Starting
+            && ports.is_some_and(|it| it.awaits_expected && it.open.is_empty())
+    }
+
+    /// Removes the old tasks that still run beside their replacements. Scripts expect one container per replica.
+    pub fn remove_standbys(tasks: &mut Vec<Self>) {
+        let mut newest = BTreeMap::new();
+        for task in tasks
+            .iter()
+            .filter(|it| it.is_live() && (it.state() == TaskState::Running || it.awaits_undeclared_ports()))
+        {
+            let revision = newest.entry((task.service_id.clone(), task.slot)).or_insert(0);
+            *revision = task.revision.max(*revision);
+        }
+        tasks.retain(|it| {
+            it.has_ended()
+                || newest.get(&(it.service_id.clone(), it.slot)).is_none_or(|newest| it.revision >= *newest)
+        });
     }
 
     /// Returns the restarts of the container within this task, which do not change the task's state.

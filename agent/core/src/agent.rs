@@ -197,6 +197,7 @@ impl AgentCore {
             Event::SettingsApplied { task, version, result } => {
                 self.on_settings_applied(task, version, result)
             }
+            Event::ExecChanged { task, pid, is_running } => self.on_exec_changed(now, task, pid, is_running),
             Event::PauseChanged { task, pid, is_paused } => self.on_pause_changed(now, task, pid, is_paused),
             Event::SlowLink => self.on_slow_link(now, effects),
             Event::SavedTablesLoaded(tables) => self.use_saved_tables(now, tables.0, tables.1),

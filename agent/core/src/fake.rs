@@ -266,6 +266,8 @@ pub fn test_assignment(task: TaskId, desired: swarm_model::DesiredState) -> swar
         route_ports: Default::default(),
         required_ports: Default::default(),
         waivable_ports: Default::default(),
+        reports_listeners: false,
+        expected_ports: [].into(),
         keeps_files: false,
         can_sleep: false,
         settings_version: 0,

@@ -17,6 +17,7 @@ mod agent;
 mod dialer;
 mod down_backends;
 mod exit_status;
+mod expected_ports;
 pub mod fake;
 mod interface;
 mod manager_timeout;

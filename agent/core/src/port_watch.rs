@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use swarm_model::{Assignment, PortStatus, WaivablePorts};
 
+use crate::expected_ports::ListenerProgress;
+
 /// The time that a container without a health check gets to listen on ports that are not required.
 pub(crate) const LISTEN_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// The time that a starting task, which already serves on another port, still gets to open a waivable port.
@@ -24,6 +26,11 @@ const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// The scan interval for `FAST_SCAN_PERIOD` after a port opens or closes, which outlasts an update's monitoring.
 const FAST_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 const FAST_SCAN_PERIOD: Duration = Duration::from_secs(10);
+/// The bounds of the interval for a container whose listeners are only reported. It is half of the container's age.
+pub(crate) const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(250);
+const MAX_REPORT_INTERVAL: Duration = Duration::from_secs(30);
+const FIRST_LISTENER_INTERVAL: Duration = Duration::from_millis(100);
+const FIRST_LISTENER_PERIOD: Duration = Duration::from_secs(60);
 /// The maximum number of listening ports that the error about a closed port lists.
 const MAX_LISTED_PORTS: usize = 5;
 
@@ -88,6 +95,10 @@ pub(crate) struct PortWatch {
     last_change_age: Duration,
     /// The container's age when a closed port first met the conditions for a waiver.
     waivable_since: Option<Duration>,
+    /// The container's age when its listening ports last changed.
+    listeners_changed_age: Duration,
+    /// Whether the expected ports have opened, or the wait for them has ended.
+    has_awaited_expected: bool,
     /// Why a required port is not open. Empty if there is nothing to report.
     message: String,
 }
@@ -105,8 +116,14 @@ impl PortWatch {
         &self.message
     }
 
+    /// Whether no port keeps the task from running. The expected ports delay only its first start.
+    pub fn is_ready(&self, assignment: &Assignment, is_starting: bool) -> bool {
+        self.has_required_ports(assignment)
+            && (!is_starting || self.has_awaited_expected || assignment.expected_ports.is_empty())
+    }
+
     /// Whether each required port is open or waived.
-    pub fn is_ready(&self, assignment: &Assignment) -> bool {
+    fn has_required_ports(&self, assignment: &Assignment) -> bool {
         let needed = &assignment.required_ports - &self.status.waived_ports;
         needed.is_subset(&self.status.open_ports) && needed.is_disjoint(&self.closed_ports)
     }
@@ -133,6 +150,36 @@ impl PortWatch {
             .unwrap_or_default();
         self.status.missing_ports = if has_passed { missing } else { BTreeSet::new() };
         self.status.waived_ports = waived;
+        self.record_listeners(found, assignment, age);
+        self.check_expected_ports(found, assignment, context);
+    }
+
+    pub fn record_listeners(&mut self, found: &Listeners, assignment: &Assignment, age: Duration) {
+        let count = if assignment.reports_listeners { PortStatus::MAX_LISTENING_PORTS } else { 0 };
+        let listening = found.reachable_ports.iter().copied().take(count).collect();
+        if self.status.listening_ports != listening {
+            (self.status.listening_ports, self.listeners_changed_age) = (listening, age);
+        }
+    }
+
+    fn check_expected_ports(&mut self, found: &Listeners, assignment: &Assignment, context: ScanContext) {
+        let progress = ListenerProgress {
+            expected: &assignment.expected_ports,
+            listening: &found.reachable_ports,
+            declared: &assignment.watched_ports(),
+            age: context.age,
+            unchanged_for: context.age.saturating_sub(self.listeners_changed_age),
+            is_healthy: context.is_healthy,
+        };
+        let awaited = progress.awaited_port().filter(|_| context.is_starting);
+        self.has_awaited_expected = awaited.is_none();
+        self.status.awaits_expected =
+            awaited.is_some() && self.stage == StartupStage::Passed && self.has_required_ports(assignment);
+        if let Some(port) =
+            awaited.filter(|_| self.status.awaits_expected && context.age >= REPORT_MISSING_AFTER)
+        {
+            self.message = found.explain_closed_port(port, &format!("the previous task's port {port}"));
+        }
     }
 
     /// Returns the `closed` ports that the task is ready without.
@@ -163,7 +210,8 @@ impl PortWatch {
 
     /// Returns the delay until the next scan of a container that has run for `age`, or `None` if no scan is needed.
     pub fn next_scan_delay(&self, assignment: &Assignment, age: Duration) -> Option<Duration> {
-        if !assignment.watched_ports().is_subset(&self.status.open_ports) {
+        let awaits_expected = !self.has_awaited_expected && !assignment.expected_ports.is_empty();
+        if awaits_expected || !assignment.watched_ports().is_subset(&self.status.open_ports) {
             let longest = SCAN_INTERVALS
                 .iter()
                 .find(|(below, _)| age < *below)
@@ -173,7 +221,17 @@ impl PortWatch {
         }
         let is_recent = age.saturating_sub(self.last_change_age) < FAST_SCAN_PERIOD;
         let interval = if is_recent { FAST_SCAN_INTERVAL } else { MAX_SCAN_INTERVAL };
-        (!assignment.required_ports.is_empty()).then_some(interval)
+        let for_report = assignment.reports_listeners.then(|| self.report_interval(assignment, age));
+        (!assignment.required_ports.is_empty()).then_some(interval).or(for_report)
+    }
+
+    /// An update starts with the first replica, so the leader must learn soon that this one has begun to listen.
+    fn report_interval(&self, assignment: &Assignment, age: Duration) -> Duration {
+        if assignment.slot == 1 && self.status.listening_ports.is_empty() && age < FIRST_LISTENER_PERIOD {
+            (age / 50).max(FIRST_LISTENER_INTERVAL)
+        } else {
+            (age / 2).clamp(MIN_REPORT_INTERVAL, MAX_REPORT_INTERVAL)
+        }
     }
 }
 

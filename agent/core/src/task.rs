@@ -132,6 +132,8 @@ pub(crate) struct TaskEntry {
     pub is_restart_requested: bool,
     /// An operator's grace period for the next stop, and when it was set.
     pub stop_timeout: Option<(Duration, Timestamp)>,
+    /// The PID and start of each running non-interactive `exec`, oldest first.
+    pub execs: Vec<(u32, Timestamp)>,
 }
 
 impl TaskEntry {
@@ -161,6 +163,7 @@ impl TaskEntry {
             is_applying_settings: false,
             is_restart_requested: false,
             stop_timeout: None,
+            execs: Vec::new(),
         }
     }
 
@@ -220,6 +223,7 @@ impl TaskEntry {
             let run_duration = self.status_at(to.at).run_duration.filter(|_| to.state != TaskState::Running);
             if !to.state.is_final() {
                 (to.is_paused, to.settings_version) = (self.status.is_paused, self.status.settings_version);
+                to.exec_started_at = self.status.exec_started_at;
             }
             self.restarts.reported.is_waiting &= !to.state.is_final();
             self.status = TaskStatus { run_duration, restarts: self.restarts.status(), ..to };

@@ -9,6 +9,7 @@ mod outcomes;
 
 mod peers;
 mod probation;
+mod prompt_urls;
 mod sticky;
 mod suspicion;
 
@@ -24,13 +25,15 @@ pub use self::choice::{Candidates, Choice, RequestClass};
 pub use self::outcomes::Outcome;
 use self::peers::{Fault, PeerStats};
 use self::probation::{Backoff, Probation};
+use self::prompt_urls::PromptUrls;
+pub use self::prompt_urls::RequestTarget;
 use self::sticky::ServedUrls;
 pub use self::sticky::Visitor;
-use self::suspicion::Suspicion;
+use self::suspicion::{Evidence, Suspicion};
 use crate::protocol::Backend;
 
 /// A late replica counts as hung after this many unanswered requests in a row.
-const UNANSWERED_FOR_HANG: u32 = 3;
+const UNANSWERED_FOR_HANG: u64 = 3;
 /// The `retry` option may repeat one request in this many, and save up for a burst.
 const REQUESTS_PER_RETRY: u32 = 5;
 const MAX_SAVED_RETRIES: u32 = 10;
@@ -43,11 +46,12 @@ pub struct Balancer {
     revision_sizes: BTreeMap<u64, usize>,
     /// The replicas of a canary are never ejected, because the update must see their failures.
     canary_revision: Option<u64>,
-    /// Together, these two stay within [`Ejection::limit`].
+    /// Together, these two stay within [`Ejection::max_count`].
     suspects: BTreeMap<usize, Suspicion>,
     ejected: BTreeMap<usize, Probation>,
     peers: PeerStats,
     served_urls: ServedUrls,
+    prompt_urls: PromptUrls,
     /// The number of requests that must still arrive to pay for past retries.
     retry_debt: u32,
 }
@@ -57,9 +61,17 @@ struct Replica {
     backend: Backend,
     /// The start of the slow start.
     admitted_at: Instant,
-    /// The number of unanswered requests since the last response.
-    unanswered: u32,
+    missed: MissedResponses,
     backoff: Backoff,
+}
+
+/// Counts of a replica's requests since its last response.
+#[derive(Clone, Copy, Default)]
+struct MissedResponses {
+    late: u64,
+    unanswered: u64,
+    /// The unanswered requests that cannot be long polls.
+    stuck: u64,
 }
 
 impl Balancer {
@@ -71,10 +83,20 @@ impl Balancer {
     pub fn successor(&self, backends: &[Backend], canary_revision: Option<u64>, now: Instant) -> Self {
         let known: HashMap<_, _> =
             self.replicas.iter().enumerate().map(|(index, it)| (it.backend.address, index)).collect();
-        let mut next =
-            Self { canary_revision, peers: self.peers, retry_debt: self.retry_debt, ..Self::default() };
+        let mut next = Self {
+            canary_revision,
+            peers: self.peers,
+            retry_debt: self.retry_debt,
+            prompt_urls: self.prompt_urls.clone(),
+            ..Self::default()
+        };
         for &backend in backends {
-            let new = Replica { backend, admitted_at: now, unanswered: 0, backoff: Backoff::default() };
+            let new = Replica {
+                backend,
+                admitted_at: now,
+                missed: MissedResponses::default(),
+                backoff: Backoff::default(),
+            };
             next.replicas.push(
                 known.get(&backend.address).map_or(new, |old| Replica { backend, ..self.replicas[*old] }),
             );
@@ -83,7 +105,7 @@ impl Balancer {
         let kept =
             || backends.iter().enumerate().filter_map(|(index, it)| Some((index, known.get(&it.address)?)));
         let ejected = kept().filter_map(|(index, old)| Some((index, self.ejected.get(old)?.without_trial())));
-        next.ejected = ejected.take(Ejection::limit(backends.len())).collect();
+        next.ejected = ejected.take(Ejection::max_count(backends.len())).collect();
         for (index, suspicion) in kept().filter_map(|(index, old)| Some((index, self.suspects.get(old)?))) {
             if next.may_suspect(index) {
                 next.suspects.insert(index, suspicion.clone());
@@ -94,14 +116,18 @@ impl Balancer {
 
     /// Returns the ejections that a recent request has confirmed, each with its replica's revision.
     pub fn ejections(&self, now: Instant) -> impl Iterator<Item = (u64, Ejection)> {
-        self.ejected.iter().filter(move |(_, it)| it.is_confirmed(now)).map(|(index, probation)| {
-            let (Backend { address, revision }, evidence) =
-                (self.replicas[*index].backend, probation.evidence);
-            let ((bad_requests, requests), (bad_peer_requests, peer_requests)) =
-                (evidence.own, evidence.peers);
-            let reason = self.reason(*index, probation);
-            (revision, Ejection { address, reason, requests, bad_requests, peer_requests, bad_peer_requests })
-        })
+        let confirmed = self.ejected.iter().filter(move |(_, it)| it.is_confirmed(now));
+        confirmed.map(|(index, it)| (self.revision(*index), self.ejection(*index, &it.evidence)))
+    }
+
+    fn ejection(&self, index: usize, evidence: &Evidence) -> Ejection {
+        let ((bad_requests, requests), (bad_peer_requests, peer_requests)) = (evidence.own, evidence.peers);
+        let (address, reason) = (self.replicas[index].backend.address, self.reason(index, evidence));
+        Ejection { address, reason, requests, bad_requests, peer_requests, bad_peer_requests }
+    }
+
+    pub fn may_be_long_poll(&self, choice: &Choice) -> bool {
+        !self.prompt_urls.contains(choice.target)
     }
 
     /// Whether a bad attempt is repeated on another replica. `may_use_budget` is set if the `retry` option covers it.
@@ -123,10 +149,12 @@ impl Balancer {
         self.ejected.contains_key(&index)
     }
 
-    fn reason(&self, index: usize, probation: &Probation) -> EjectionReason {
-        match probation.evidence.fault {
+    fn reason(&self, index: usize, evidence: &Evidence) -> EjectionReason {
+        match evidence.fault {
             Fault::Error => EjectionReason::Errors,
-            Fault::Late if self.replicas[index].unanswered >= UNANSWERED_FOR_HANG => EjectionReason::Hung,
+            Fault::Late if self.replicas[index].missed.unanswered >= UNANSWERED_FOR_HANG => {
+                EjectionReason::Hung
+            }
             Fault::Late => EjectionReason::Slow,
         }
     }
@@ -149,8 +177,8 @@ impl Balancer {
         let (revision, untrusted) =
             (self.revision(index), || self.suspects.keys().chain(self.ejected.keys()));
         self.canary_revision != Some(revision)
-            && untrusted().count() < Ejection::limit(self.replicas.len())
+            && untrusted().count() < Ejection::max_count(self.replicas.len())
             && untrusted().filter(|it| self.revision(**it) == revision).count()
-                < Ejection::limit(self.revision_sizes[&revision])
+                < Ejection::max_count(self.revision_sizes[&revision])
     }
 }

@@ -150,6 +150,9 @@ pub struct Traffic {
     /// The 5xx responses that the proxy generated because no backend responded. They are also counted in `responses`.
     #[serde(default)]
     pub proxy_errors: u64,
+    /// The backends' responses with status 503.
+    #[serde(default)]
+    pub unavailable: u64,
     /// The requests that waited for a backend. Each counts once per 5 s of waiting, and again if its client leaves.
     #[serde(default)]
     pub held: u64,

@@ -63,6 +63,7 @@ impl RouteMeter {
             it.traffic.latency[bucket] += 1;
             it.traffic.latency_sum_micros += micros;
             it.traffic.proxy_errors += u64::from(is_proxy_error);
+            it.traffic.unavailable += u64::from(status == 503 && !is_proxy_error);
         });
     }
 
@@ -129,6 +130,7 @@ impl RouteMeter {
                 sum.late += part.late;
                 sum.unanswered += part.unanswered;
                 sum.proxy_errors += part.proxy_errors;
+                sum.unavailable += part.unavailable;
                 sum.concurrency_millis += (busy.as_micros() * 1_000 / period.as_micros().max(1)) as u64;
                 counts.in_flight > 0
             });

@@ -42,6 +42,7 @@ fn table() -> NetworkTable {
         affinity: swarm_model::SessionAffinity::None,
         replica_address: None,
         avoided_ports: [].into(),
+        held_ports: [].into(),
         extra_addresses: [].into(),
     };
     NetworkTable {

@@ -5,6 +5,7 @@
 
 mod assignments;
 pub(crate) mod avoidance;
+mod connection_holds;
 mod drain_gates;
 mod files;
 mod image_pulls;
@@ -23,6 +24,7 @@ mod versioned_table;
 mod writable_layers;
 
 pub(crate) use assignments::Assignments;
+pub(crate) use connection_holds::ConnectionHolds;
 pub(crate) use drain_gates::DrainGates;
 pub(crate) use files::{FileDispatcher, TaskFiles};
 pub(crate) use mesh::Mesh;

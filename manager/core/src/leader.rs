@@ -12,12 +12,15 @@ mod faulty_nodes;
 mod node_liveness;
 mod plan;
 mod registrations;
+mod release_trials;
+mod second_try;
 mod sessions;
 mod shutdown_notices;
 mod stacks;
 mod timers;
 mod transitions;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use swarm_model::{NodeId, TaskId, Timestamp};
@@ -39,6 +42,7 @@ use faulty_nodes::nodes_to_avoid;
 pub(crate) use plan::drain_moves;
 use plan::{PlanDraft, Planner, REBALANCE_INTERVAL};
 use registrations::Registrations;
+use release_trials::ReleaseMonitor;
 use shutdown_notices::NodeShutdowns;
 use stacks::StackMonitor;
 pub(crate) use stacks::StackStep;
@@ -64,6 +68,7 @@ pub(crate) struct Leader {
     pub autoscalers: Autoscalers,
     pub background: BackgroundWork,
     stack_monitor: StackMonitor,
+    release_monitor: ReleaseMonitor,
     timers: Timers,
 }
 
@@ -89,6 +94,7 @@ impl Leader {
             autoscalers: Autoscalers::default(),
             background: BackgroundWork::new(term),
             stack_monitor: StackMonitor::new(),
+            release_monitor: ReleaseMonitor::default(),
             timers: Timers::new(config.sweep_interval, now),
         };
         for service in store.services() {
@@ -99,6 +105,7 @@ impl Leader {
         leader.presume_running(&mut Context { store, now, change_tracker, effects });
         leader.dispatcher.resume_drains(&leader.observed, store, now);
         leader.timers.set(Timer::Rebalance, Some(now + REBALANCE_INTERVAL));
+        leader.timers.set(Timer::Releases, Some(now));
         leader.arm_timers();
         leader
     }
@@ -170,10 +177,11 @@ impl Leader {
                 }
                 Timer::Rebalance => {
                     let expired = self.observed.ejections.expire(&self.observed.serving, cx.now);
-                    self.ejections_changed(expired, cx);
+                    self.avoidance_changed(expired, cx);
                     self.planner.rebalance(&self.observed, store, cx.now);
                     self.timers.set(Timer::Rebalance, Some(cx.now + REBALANCE_INTERVAL));
                 }
+                Timer::Releases => self.check_releases(cx),
                 Timer::Stacks => self.stack_monitor.recheck(),
                 Timer::Service(service) => self.planner.mark_service(service),
             }
@@ -211,7 +219,36 @@ impl Leader {
         self.dispatcher.arm_timers(&mut self.timers);
     }
 
-    fn ejections_changed(&mut self, tasks: Vec<TaskId>, cx: &mut Context<'_>) {
+    fn check_releases(&mut self, cx: &mut Context<'_>) {
+        let (store, now) = (cx.store, cx.now);
+        let before = self.release_monitor.refresh(&mut self.observed, store, now);
+        let services: BTreeSet<_> = before.0.keys().chain(self.observed.releases.0.keys()).copied().collect();
+        for id in services.into_iter().filter(|it| store.service(*it).is_some()) {
+            let [old, new] =
+                [&before, &self.observed.releases].map(|it| it.0.get(&id).cloned().unwrap_or_default());
+            if old != new {
+                self.planner.mark_service(id);
+                self.planner.wake_dependants(id, store);
+            }
+            if old.standby_tasks != new.standby_tasks {
+                cx.change_tracker.mark_changed(id);
+            }
+            self.avoidance_changed((&old.idle_tasks ^ &new.idle_tasks).into_iter().collect(), cx);
+        }
+        if store.stacks().any(|it| second_try::is_due_for_stack(it, &self.observed, store)) {
+            self.stack_monitor.recheck();
+        }
+        let retried = store
+            .services()
+            .filter(|it| second_try::status_for_service(it, &self.observed, store, now).is_some());
+        retried.for_each(|it| self.planner.mark_service(it.id));
+        self.timers.set(
+            Timer::Releases,
+            self.release_monitor.is_active().then_some(now + release_trials::CHECK_INTERVAL),
+        );
+    }
+
+    fn avoidance_changed(&mut self, tasks: Vec<TaskId>, cx: &mut Context<'_>) {
         let store = cx.store;
         for task in tasks.into_iter().filter(|it| store.task(*it).is_some()) {
             self.refresh_serving(task, cx);

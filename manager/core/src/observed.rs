@@ -14,14 +14,16 @@ pub(crate) mod node_health;
 mod observations;
 pub(crate) mod oom_kills;
 pub(crate) mod raft_membership;
+pub(crate) mod releases;
 pub(crate) mod responses;
 mod restarts;
 pub(crate) mod route_errors;
 mod serving;
+mod sites;
 pub(crate) mod traffic;
 pub(crate) mod volumes;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use swarm_model::{
@@ -50,6 +52,7 @@ pub(crate) struct ObservedState {
     pub serving: ServingTasks,
     pub traffic: traffic::Traffic,
     pub ejections: ejections::Ejections,
+    pub releases: releases::ReleaseTrials,
     pub memory: memory::ObservedMemory,
     pub autoscale_limits: autoscale_limits::AutoscaleLimits,
     pub volumes: ObservedVolumes,
@@ -75,6 +78,15 @@ impl ObservedState {
     pub fn newest_warm_copy(&self, volume: &Volume) -> Option<(SnapshotVersion, NodeId)> {
         let copies = volume.active_copies().filter(|(node, _)| self.fleet.session(*node).is_some());
         copies.filter_map(|(node, id)| Some((self.volumes.copy_snapshot(volume, node, id)?, node))).max()
+    }
+
+    /// Returns the ports on which a task listens, or was expected to listen if it has never run.
+    pub fn usual_ports(&self, task: &Task) -> BTreeSet<u16> {
+        match self.tasks.get(task.id).filter(|it| it.running_since.is_some()) {
+            Some(observed) => observed.last_listening_ports.clone(),
+            None if task.outcome.as_ref().is_some_and(|it| it.ran_since.is_some()) => BTreeSet::new(),
+            None => task.expected_ports.clone(),
+        }
     }
 
     /// Whether the task should run, is starting and not healthy yet, and no time limit will stop it.

@@ -13,6 +13,7 @@
 //! - `update` decides whether the update continues, fails or completes, and which slots it replaces next;
 //! - `canary` passes or fails canary steps by comparing the requests of both versions;
 //! - `request_check` fails any other update whose new tasks fail most requests;
+//! - `standby` keeps the last old task running until that verdict;
 //! - `handover` keeps an old task running until its replacement's image is pulled;
 //! - `reconcile_slot` ensures one live task per slot, with delays from `restart`;
 //! - `eviction` moves slots off nodes that are drained or no longer suitable;
@@ -36,6 +37,7 @@ mod reconcile_slot;
 mod request_check;
 mod restart;
 mod sidecars;
+mod standby;
 mod stopped;
 mod task_outcomes;
 mod update;
@@ -60,7 +62,7 @@ pub use input::{
 pub(crate) use one_shot::{TaskRun, is_rerun, may_run_to_completion, rollback_repeats_work};
 pub use plan::{ServicePlan, TaskAction};
 pub(crate) use readiness::not_ready_reason;
-pub(crate) use request_check::fails_requests;
+pub(crate) use request_check::{fails_requests, version_responses};
 pub use status_reason::StatusReason;
 pub(crate) use target_spec::{
     adds_slots, changes_ports, count_completed_by_state, count_completed_slots, has_autoscaled_minimum,
@@ -143,7 +145,7 @@ pub fn reconcile(
     }
     let progress = update::refresh_status(&mut target, &mut slots, missing.count, &mut builder);
     update::advance_update(&target, &mut slots, &progress, &mut builder);
-    let leaving = reconcile_slot::reconcile_slots(&mut slots, &target, &mut builder);
+    let leaving = reconcile_slot::reconcile_slots(&mut slots, &target, progress.standby_task, &mut builder);
     eviction::evict(&mut slots, &leaving, &target, &mut builder);
     if removal_pending && input.service.spec.is_fenced() && missing.count > 0 {
         let slots = u32::try_from(missing.count).unwrap_or(u32::MAX);

@@ -13,6 +13,7 @@ pub(crate) mod format_versions;
 mod identity;
 mod image_scope;
 mod indexes;
+mod members;
 mod networks;
 mod operators;
 mod placement_groups;

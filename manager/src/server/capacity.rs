@@ -43,5 +43,7 @@ fn wire_node(node: NodeCapacity) -> v1::NodeCapacity {
         services_with_data: node.services_with_data,
         can_lose: node.can_lose,
         can_spare: node.can_spare,
+        has_member_down: node.quorum_risks.has_member_down,
+        quorum_risks: node.quorum_risks.sentences.into_iter().collect(),
     }
 }

@@ -6,6 +6,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+/// A replica with this share of bad requests takes no load off its peers.
+const OUTRIGHT_PERCENT: u64 = 80;
+
 /// One proxy's ejection of one backend. The proxy sends this type as JSON.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ejection {
@@ -42,9 +45,16 @@ impl Ejection {
     pub const FORMAT: u32 = 15;
     pub const DEFAULT_REPLACE_AFTER: Duration = Duration::from_mins(3);
 
-    /// Returns how many of a service's replicas may be ejected at once: a third, or one of two.
-    pub fn limit(replicas: usize) -> usize {
-        (replicas / 3).max(usize::from(replicas > 1))
+    /// Returns how many of a service's replicas may be ejected at once: a minority, or one of two.
+    pub fn max_count(replicas: usize) -> usize {
+        (replicas.saturating_sub(1) / 2).max(usize::from(replicas > 1))
+    }
+
+    /// Like [`Self::max_count`], but a replica that still serves is ejected only within a third of the replicas.
+    pub fn limit(&self, replicas: usize) -> usize {
+        let fails_outright = self.reason != EjectionReason::Slow
+            && self.bad_requests.saturating_mul(100) >= self.requests.saturating_mul(OUTRIGHT_PERCENT);
+        Self::max_count(replicas).min(if fails_outright { replicas } else { (replicas / 3).max(1) })
     }
 }
 

@@ -161,7 +161,7 @@ pub use route::{
     RoutesApplied, RoutesDelta, Sticky, parse_htpasswd,
 };
 pub use scope::{Scope, matches_pattern};
-pub use service::{MAX_DOCKER_AS_SENT_BYTES, Service, ServiceSpec, UpdateState, UpdateStatus};
+pub use service::{MAX_DOCKER_AS_SENT_BYTES, SecondTry, Service, ServiceSpec, UpdateState, UpdateStatus};
 pub use service_kind::ServiceKind;
 pub use session::{
     AgentMessage, Assignment, AssignmentsDelta, CertificateReport, FilesDelta, HostProbe, LogSubscription,

@@ -196,9 +196,15 @@ pub struct NetworkService {
     /// The backends' TCP ports that get new connections only as a last resort. They are too short-lived to be stored.
     #[serde(skip)]
     pub avoided_ports: BTreeSet<SocketAddrV4>,
+    /// The TCP ports whose new connections wait, because the task behind them is being replaced.
+    #[serde(skip)]
+    pub held_ports: BTreeSet<SocketAddrV4>,
 }
 
 impl NetworkService {
+    /// The longest time for which a port is held.
+    pub const MAX_HOLD_TIME: std::time::Duration = std::time::Duration::from_secs(15);
+
     /// The addresses at which connections are balanced over `backends`.
     pub fn virtual_ips(&self) -> impl Iterator<Item = Ipv4Addr> {
         self.address.into_iter().chain(self.extra_addresses.iter().copied())

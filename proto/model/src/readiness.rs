@@ -59,6 +59,14 @@ pub struct PortStatus {
     pub missing_ports: BTreeSet<u16>,
     /// The [`WaivablePorts`] that have no listener now and are waived. They are not among the missing ports.
     pub waived_ports: BTreeSet<u16>,
+    /// The ports that accept connections from other hosts now, declared or not. See [`Assignment::reports_listeners`].
+    pub listening_ports: BTreeSet<u16>,
+    /// Whether the task is kept in the starting state only for its [`Assignment::expected_ports`].
+    pub awaits_expected: bool,
+}
+
+impl PortStatus {
+    pub const MAX_LISTENING_PORTS: usize = 16;
 }
 
 /// The ports on which a task gets no new connections, because its health check has started to fail.
@@ -73,6 +81,15 @@ impl TaskStatus {
     /// Whether the task would count as running if its required ports had listeners.
     pub fn awaits_ports(&self) -> bool {
         self.state == TaskState::Starting && self.has_missing_port()
+    }
+
+    /// Whether the task waits for the ports of its predecessor. Its agent limits that wait, which fails no deployment.
+    pub fn awaits_expected_ports(&self) -> bool {
+        self.state == TaskState::Starting && self.ports.as_ref().is_some_and(|it| it.awaits_expected)
+    }
+
+    pub fn listening_ports(&self) -> impl Iterator<Item = u16> {
+        self.ports.iter().flat_map(|it| &it.listening_ports).copied().take(PortStatus::MAX_LISTENING_PORTS)
     }
 
     /// Whether a required port has no listener now. This can also be true for a task that is already running.

@@ -203,6 +203,28 @@ pub struct UpdateStatus {
     /// The revision whose tasks failed most requests, in this update or in one that it supersedes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed_revision: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub second_try: Option<SecondTry>,
+}
+
+/// A release that was rolled back for its failed requests is deployed once more if the restored version soon fails too,
+/// because its database may have been migrated in between.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SecondTry {
+    /// This is the automatic rollback of the first try.
+    Allowed,
+    /// This is the second try.
+    Started,
+}
+
+impl SecondTry {
+    /// The first state format in which all agents report their listeners and `exec` commands.
+    pub const FORMAT: u32 = 16;
+
+    /// Returns the status message of the second try of `revision`.
+    pub fn message(revision: u64) -> String {
+        format!("trying revision {revision} again, because the version that its rollback restored fails too")
+    }
 }
 
 impl UpdateStatus {
@@ -223,6 +245,7 @@ impl UpdateStatus {
             to_revision,
             at_once: false,
             failed_revision: None,
+            second_try: None,
             canary: None,
         }
     }

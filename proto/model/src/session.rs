@@ -283,6 +283,12 @@ pub struct Assignment {
     pub required_ports: BTreeSet<u16>,
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub waivable_ports: crate::WaivablePorts,
+    /// Whether the agent reports all listeners of the container, because other tasks may connect to any of them.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub reports_listeners: bool,
+    /// The ports that get a limited time to open before the task counts as running.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub expected_ports: BTreeSet<u16>,
     /// The container's writable layer is kept after the task stops, for the next task of the slot.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub keeps_files: bool,

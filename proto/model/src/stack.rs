@@ -99,6 +99,8 @@ pub struct StackStatus {
     pub keep_failed: bool,
     /// The reason for a failure, or empty.
     pub message: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub second_try: Option<crate::SecondTry>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -87,7 +87,13 @@ mod tests {
             revision: 4,
             revisions: (1..=4).map(revision).collect(),
             proven,
-            status: StackStatus { state, since: Timestamp::ZERO, keep_failed: false, message },
+            status: StackStatus {
+                state,
+                since: Timestamp::ZERO,
+                keep_failed: false,
+                message,
+                second_try: None,
+            },
             preview: None,
             verification: None,
         }

@@ -53,6 +53,9 @@ pub struct Task {
     /// The container ports that the slot's previous task listened on. This task must open them to count as running.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub inherited_ports: BTreeSet<u16>,
+    /// The undeclared ports of the task that this one replaces. This task gets a limited time to open them.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub expected_ports: BTreeSet<u16>,
     /// The node's port for each host-mode port of the revision that has no number, in order. Set together with `node`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub host_ports: Vec<u16>,
@@ -176,6 +179,9 @@ pub struct TaskStatus {
     pub settings_version: u64,
     #[serde(skip)]
     pub failing_check: Option<FailingCheck>,
+    /// The start of the newest running non-interactive `exec`, by the agent's clock.
+    #[serde(skip)]
+    pub exec_started_at: Option<Timestamp>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -209,6 +215,7 @@ impl TaskStatus {
             ports: None,
             is_paused: false,
             failing_check: None,
+            exec_started_at: None,
             settings_version: 0,
             restarts: None,
         }

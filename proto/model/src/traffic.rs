@@ -34,6 +34,8 @@ pub struct RequestStats {
     pub stalled_requests: u64,
     /// The 5xx responses that the proxy generated itself, because no backend answered. Also part of `responses`.
     pub proxy_errors: u64,
+    /// The backends' responses with status 503, such as a maintenance page.
+    pub unavailable: u64,
     /// The requests that waited for a backend. Each counts once per 5 s of waiting, and again if its client leaves.
     pub waiting_requests: u64,
     /// The attempts that got response headers without a server error. A stream counts when it starts.
@@ -95,6 +97,7 @@ impl RequestStats {
             &mut self.refused_connections,
             &mut self.stalled_requests,
             &mut self.proxy_errors,
+            &mut self.unavailable,
             &mut self.waiting_requests,
             &mut self.answered,
             &mut self.retried,
@@ -107,6 +110,7 @@ impl RequestStats {
             &other.refused_connections,
             &other.stalled_requests,
             &other.proxy_errors,
+            &other.unavailable,
             &other.waiting_requests,
             &other.answered,
             &other.retried,

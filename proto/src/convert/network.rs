@@ -36,7 +36,8 @@ messages! {
         affinity,
         replica_address: named("address"),
         extra_addresses: named("address"),
-        avoided_ports: named("backend");
+        avoided_ports: named("backend"),
+        held_ports: named("address");
         to_wire { service_id: String::new(), removed: false }
     }
 }

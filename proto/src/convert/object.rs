@@ -26,6 +26,7 @@ messages! {
         is_paused,
         settings_version,
         failing_check as failing_check_port,
+        exec_started_at,
     }
     ContainerRestarts { count, short_runs, is_waiting, last_exit_code, last_oom_killed }
 }

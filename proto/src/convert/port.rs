@@ -25,6 +25,8 @@ messages! {
         open_ports as open: named("container port"),
         missing_ports as missing: named("container port"),
         waived_ports as waived: named("container port"),
+        listening_ports as listening: named("container port"),
+        awaits_expected,
     }
     WaivablePorts { routes: named("container port"), published: named("container port") }
 }

@@ -56,7 +56,7 @@ messages! {
     }
     Ejection { address, reason, requests, bad_requests, peer_requests, bad_peer_requests }
     RequestStats as RouteTraffic {
-        responses, latency, latency_sum_micros, proxy_errors, answered, retried, late, unanswered,
+        responses, latency, latency_sum_micros, proxy_errors, unavailable, answered, retried, late, unanswered,
         refused_connections as refused, stalled_requests as stalled, waiting_requests as held;
         to_wire { ..Self::default() }
     }

@@ -170,6 +170,8 @@ fn assignments_share_specs_on_the_wire() {
         earlier_restarts: 3,
         route_ports: [8080].into(),
         required_ports: [80, 8080].into(),
+        reports_listeners: true,
+        expected_ports: [5432].into(),
         waivable_ports: swarm_model::WaivablePorts { routes: [8080].into(), published: [80].into() },
         keeps_files: true,
         can_sleep: true,
@@ -248,6 +250,7 @@ fn a_networks_delta_round_trips() {
         backends: [address(3)].into(),
         affinity: model::SessionAffinity::ClientIp,
         replica_address: Some(address(3)),
+        held_ports: ["10.0.0.4:80".parse().unwrap()].into(),
         avoided_ports: ["10.0.0.3:80".parse().unwrap()].into(),
         extra_addresses: [address(4)].into(),
     };

@@ -41,8 +41,8 @@ pub async fn run(client: &Client, args: CapacityArgs) -> Result<()> {
     Ok(())
 }
 
-/// Returns a warning for each service that would not fit without the node. The advice never fails a command, and older
-/// managers give none.
+/// Returns a warning for each service that would not fit without the node, and for each database that could lose its
+/// quorum. The advice never fails a command, and older managers give none.
 pub async fn node_loss_warnings(client: &Client, node_id: &str) -> Vec<String> {
     let request = v1::GetCapacityRequest { node: node_id.to_owned(), name: String::new() };
     match client.overview().get_capacity(request).await {
@@ -50,7 +50,11 @@ pub async fn node_loss_warnings(client: &Client, node_id: &str) -> Vec<String> {
             .get_ref()
             .nodes
             .iter()
-            .flat_map(|node| node.shortfalls.iter().map(|it| format!("warning: without {}, {it}", node.name)))
+            .flat_map(|node| {
+                let shortfalls =
+                    node.shortfalls.iter().map(|it| format!("warning: without {}, {it}", node.name));
+                shortfalls.chain(node.quorum_risks.iter().map(|it| format!("warning: {it}")))
+            })
             .collect(),
         Err(status) if status.code() == tonic::Code::Unimplemented => Vec::new(),
         Err(status) => vec![format!(

@@ -53,6 +53,12 @@ pub async fn run(client: &Client, command: NodeCommand) -> Result<()> {
         NodeCommand::Drain(args) => node_drain::run(client, args).await,
         NodeCommand::Update { node, change } => {
             let found = get(client, &node).await?;
+            if change.availability == Some(Availability::Drain) {
+                super::capacity::node_loss_warnings(client, &found.id)
+                    .await
+                    .iter()
+                    .for_each(|it| eprintln!("{it}"));
+            }
             if change.availability == Some(Availability::Drain) && !change.move_data {
                 node_drain::print_warning(client, &found).await?;
             }

@@ -82,22 +82,23 @@ async fn send(
     reruns: bool,
 ) -> Result<v1::Stack> {
     let is_unchanged = prepared.is_unchanged && !reruns;
-    let stack =
-        match prepared.current.clone().filter(|it| is_unchanged && it.state() != v1::stack::State::Failed) {
-            Some(stack) => stack,
-            None => {
-                let request =
-                    v1::DeployStackRequest { dry_run: false, keep_failed, ..prepared.request.clone() };
-                client
-                    .stacks()
-                    .deploy(request)
-                    .await
-                    .map_err(deployment_failure)?
-                    .into_inner()
-                    .stack
-                    .unwrap_or_default()
-            }
-        };
+    // The request confirms a rollback, so that the managers do not try the failed release again.
+    let is_final =
+        |it: &v1::Stack| !matches!(it.state(), v1::stack::State::Failed | v1::stack::State::RolledBack);
+    let stack = match prepared.current.clone().filter(|it| is_unchanged && is_final(it)) {
+        Some(stack) => stack,
+        None => {
+            let request = v1::DeployStackRequest { dry_run: false, keep_failed, ..prepared.request.clone() };
+            client
+                .stacks()
+                .deploy(request)
+                .await
+                .map_err(deployment_failure)?
+                .into_inner()
+                .stack
+                .unwrap_or_default()
+        }
+    };
     prepared.holds.release(client).await;
     fallback::store_files(client, &prepared.direct_paths).await;
     Ok(stack)

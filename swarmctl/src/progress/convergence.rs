@@ -141,8 +141,9 @@ impl ServiceProgress {
             self.service.update.as_ref().filter(|update| is_active(update)).map(|update| update.to_revision);
         let current = revision.is_none_or(|revision| revision == task.revision);
         let is_waiting = restarts(task).is_some_and(|restarts| restarts.is_waiting);
-        let is_ready =
-            task.state() == v1::TaskState::Running && readiness::describe_missing_port(task).is_none();
+        // An application may listen only after a migration that the caller has yet to run.
+        let is_ready = task.awaits_undeclared_ports()
+            || task.state() == v1::TaskState::Running && readiness::describe_missing_port(task).is_none();
         let runs = is_ready && !is_waiting && !self.is_job();
         current && (runs || (has_completed(task) && !self.restarts_always()))
     }
@@ -209,9 +210,8 @@ impl ServiceProgress {
     /// Whether all slots run, but new tasks are still within their monitor period.
     pub fn is_monitoring(&self, now: Instant) -> bool {
         let since = self.service.meta.map_or(0, |meta| meta.updated_at);
-        let new = |task: &v1::Task| {
-            task.state() == v1::TaskState::Running && task.meta.is_some_and(|meta| meta.created_at >= since)
-        };
+        let new =
+            |task: &v1::Task| task.has_container() && task.meta.is_some_and(|meta| meta.created_at >= since);
         let policy = self.service.spec.as_ref().and_then(|spec| spec.update.as_ref());
         let monitor = policy
             .and_then(|policy| policy.monitor_micros)

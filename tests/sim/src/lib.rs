@@ -41,6 +41,7 @@ mod releases;
 #[cfg(test)]
 mod restores;
 mod rng;
+mod rollouts;
 mod runtime;
 mod scenario;
 pub mod script;
@@ -88,9 +89,12 @@ pub struct RunResult {
     pub committed_commands: std::collections::BTreeSet<&'static str>,
 }
 
-/// Runs one seed. With `verbose`, prints each trace line at once. A panic in a core counts as a violation.
+/// Runs one seed: a cluster with faults, then a rollout. With `verbose`, prints each trace line at once.
+/// A panic in a core counts as a violation.
 pub fn run(seed: u64, mutation: Option<Mutation>, verbose: bool) -> RunResult {
-    run_world(World::new(seed, mutation, verbose), World::run)
+    let result = run_world(World::new(seed, mutation, verbose), World::run);
+    let rollout = (result.violation.is_none() && mutation.is_none()).then(|| rollouts::run(seed, verbose));
+    rollout.filter(|it| it.violation.is_some()).unwrap_or(result)
 }
 
 fn run_world(mut world: World, steps: impl FnOnce(&mut World)) -> RunResult {

@@ -8,8 +8,10 @@ mod waived_ports;
 use std::time::Duration;
 
 use swarm_agent_core::Exit;
-use swarm_manager_core::api::{CreateService, Request, RollbackService, UpdateService};
-use swarm_model::{FailureAction, ForwardAuth, PortMode, PortSpec, ServiceSpec, UpdateOrder, UpdateState};
+use swarm_manager_core::api::{CreateNetwork, CreateService, Request, RollbackService, UpdateService};
+use swarm_model::{
+    FailureAction, ForwardAuth, NetworkSpec, PortMode, PortSpec, ServiceSpec, UpdateOrder, UpdateState,
+};
 
 use crate::runtime::Behaviour;
 use crate::script::specs::route;
@@ -371,4 +373,27 @@ fn a_version_that_closed_its_port_never_counts_as_working() {
     site.run_for(Duration::from_secs(15));
     assert!(site.serves() && site.versions().contains(&GOOD.arguments()));
     assert_eq!(site.await_result(), DeployResult::RolledBack);
+}
+
+#[test]
+fn a_routed_task_serves_while_it_waits_for_an_undeclared_port_and_that_wait_fails_no_update() {
+    let with_ports = |ports| {
+        let mut spec = web_spec(EntryPoint::Route, 1, Behaviour::Opens { ports, has_check: false });
+        spec.task.container.networks = [("back".to_owned(), [].into())].into();
+        (spec.update.order, spec.readiness.timeout) =
+            (Some(UpdateOrder::StopFirst), Some(Duration::from_secs(10)));
+        spec
+    };
+    let mut site = TestSite::new(DeployCommand::Up);
+    site.request(&Request::command(CreateNetwork(NetworkSpec {
+        name: "back".to_owned(),
+        ..NetworkSpec::default()
+    })));
+    assert_eq!(site.deploy(with_ports(0b11)), DeployResult::Done);
+    site.submit(with_ports(0b01));
+    site.run_for(Duration::from_secs(3));
+    let since = site.world.now;
+    site.failures = 0;
+    assert_eq!((site.await_result(), site.failures), (DeployResult::Done, 0));
+    assert!((20..25).contains(&site.world.now.since(since).as_secs()));
 }

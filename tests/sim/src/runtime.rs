@@ -291,6 +291,7 @@ impl FakeRuntime {
             Behaviour::Serves
             | Behaviour::Exits { .. }
             | Behaviour::ExitsUnready { .. }
+            | Behaviour::Crashes { .. }
             | Behaviour::Listens { .. }
             | Behaviour::ListensOnLoopback
             | Behaviour::StopsListening
@@ -318,6 +319,7 @@ impl FakeRuntime {
                     .reachable_ports
                     .extend((0..8).filter(|bit| ports >> bit & 1 == 1).map(|bit: u16| 80 + bit));
             }
+            Behaviour::Crashes { port, .. } => found.reachable_ports = [port].into(),
             Behaviour::StopsListening if now.since(*since) >= Duration::from_secs(2) => {}
             Behaviour::StopsListening => found.reachable_ports = declared(),
             Behaviour::ListensOnLoopback => found.loopback_ports = declared(),
@@ -346,6 +348,7 @@ impl FakeRuntime {
             | Behaviour::Serves
             | Behaviour::Exits { .. }
             | Behaviour::ExitsUnready { .. }
+            | Behaviour::Crashes { .. }
             | Behaviour::Listens { .. }
             | Behaviour::ListensOnLoopback
             | Behaviour::StopsListening
@@ -399,7 +402,7 @@ impl FakeRuntime {
         self.containers
             .insert(task, Container { assignment, state, files, leased_until, is_frozen, is_restart });
         let mut deferred = vec![(duration, Deferred::Notify(Event::Started { task, result: Ok(pid) }))];
-        if let Behaviour::Exits { code, after } | Behaviour::ExitsUnready { code, after } = behaviour {
+        if let Some((code, after)) = behaviour.exit() {
             deferred.push((
                 duration + after,
                 Deferred::ContainerExit(task, Exit::Code { code, signal: None, oom_killed: false }),

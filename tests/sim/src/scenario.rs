@@ -51,6 +51,21 @@ pub struct Scenario {
 }
 
 impl Scenario {
+    pub fn without_faults(managers: usize, nodes: usize) -> Self {
+        Self {
+            managers,
+            workers: nodes - managers,
+            max_drift_ppm: 0,
+            slow_syncs: 0,
+            loss: 0,
+            spikes: 0,
+            network_failures: 0,
+            node_loss: None,
+            wrong_clocks: false,
+            ..Self::new(1)
+        }
+    }
+
     /// A cluster without hosts or random faults, whose managers have the production settings.
     pub fn scripted() -> Self {
         Self { sweep_interval: Duration::from_secs(60), ..Self::default() }

@@ -56,6 +56,8 @@ pub enum Feature {
     Containers,
     Verification,
     PlacementGroups,
+    /// The database listens on a port that it does not declare.
+    Listeners,
 }
 
 #[derive(Debug)]

@@ -81,6 +81,7 @@ fn measure(hosts: &DevNetwork, options: &Options) -> anyhow::Result<Report> {
         endpoints: BTreeMap::from([(CLIENT, 1), (SERVER, 2)]),
         services: BTreeMap::from([(SERVICE, [SERVER].into())]),
         avoided_ports: [].into(),
+        held_ports: [].into(),
         affinity_services: [].into(),
     };
     let mut report = Report::new(&["NETWORK", "FIGURE", "OF"]);

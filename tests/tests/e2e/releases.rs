@@ -57,6 +57,70 @@ fn a_bad_release_fails_no_request_and_a_slow_one_succeeds() {
     cluster.finish();
 }
 
+/// The front end answers with 500 unless the application's version is that of the schema.
+const FRONT_AND_APP: &str = r#"
+services:
+  front:
+    image: busybox:1
+    command: httpd -f -h /w
+    stop_signal: KILL
+    configs: [{source: page, target: /w/cgi-bin/page, mode: 0555}]
+    x-swarm: {routes: ['shop.test:80,tls=off']}
+  app:
+    image: busybox:1
+    command: sh -c 'sleep 2; echo VERSION > /data/index.html; exec httpd -f -h /data'
+    stop_signal: KILL
+    volumes: ['data:/data']
+configs:
+  page:
+    content: |
+      #!/bin/sh
+      wget -qO- http://app/ | grep -q "^$$(cat /schema || echo 1)" || echo 'Status: 500 Wrong schema'
+      printf 'Content-Type: text/plain\n\nok'
+volumes: {data: {name: 'data-{{.Task.Slot}}'}}
+"#;
+
+#[test]
+fn connections_wait_for_an_internal_task_and_the_verdict_waits_for_an_exec() {
+    let cluster = Cluster::start(1).with_busybox();
+    let up = |version: &str, flags: &str| {
+        let file = cluster.directory().join("shop.yaml");
+        std::fs::write(&file, FRONT_AND_APP.replace("VERSION", version)).expect("the file is written");
+        cluster.ctl_ok(&format!("up {flags} -p shop -f '{}'", file.display()));
+    };
+    let client = || RouteClient::http(cluster.address(1), "shop.test");
+    let failures_during = |action: &dyn Fn()| {
+        let is_over = AtomicBool::new(false);
+        std::thread::scope(|scope| {
+            let visitor = scope.spawn(|| {
+                let visits = (0..).take_while(|_| !is_over.load(Ordering::Relaxed));
+                let visits = visits.inspect(|_| std::thread::sleep(REQUEST_INTERVAL));
+                visits.filter(|_| !client().get("/cgi-bin/page").is_ok_and(|it| it.status == 200)).count()
+            });
+            let end = swarm_test_support::SetOnDrop(&is_over);
+            action();
+            drop(end);
+            visitor.join().expect("no panic")
+        })
+    };
+    up("1.0", "--monitor");
+    client().wait("/cgi-bin/page");
+    assert_eq!(failures_during(&|| up("1.1", "--monitor")), 0);
+
+    let failures = failures_during(&|| {
+        up("2.0", "");
+        cluster.ctl_ok("exec shop_front sleep 22");
+        let history = cluster.ctl_ok("stack history shop");
+        assert!(!history.contains("failed"), "{history}");
+        cluster.ctl_fails("status", 1, "");
+        cluster.ctl_ok("exec shop_front sh -c 'echo 2 > /schema'");
+        up("2.0", "--monitor");
+    });
+    assert!(failures > 8, "{failures}");
+    cluster.ctl_ok("volume inspect data-1");
+    cluster.finish();
+}
+
 impl Case {
     fn check(&self, cluster: &Cluster) {
         let first = self.up(cluster, &format!("{SERVE} 80"));

@@ -8,7 +8,7 @@ use swarm_model::{Hook, TaskId, Timestamp};
 
 use super::AgentCore;
 use crate::interface::Operation;
-use crate::port_watch::{PortWatch, StartupStage};
+use crate::port_watch::{MIN_REPORT_INTERVAL, PortWatch, StartupStage};
 use crate::probes::RunningProbe;
 use crate::readiness::{CheckPace, CheckResult, NextProbe, Probe, ProbeKind, ProbeResult};
 use crate::task::TaskPhase;
@@ -37,6 +37,8 @@ impl AgentCore {
         entry.ports = PortWatch::for_new_container();
         if has_ports {
             self.scan_ports(task);
+        } else if entry.assignment.reports_listeners {
+            self.timers.set(Timer::ScanPorts(task), now + MIN_REPORT_INTERVAL);
         }
         if has_ports && !has_check {
             // Reports the PID now: the managers need it to start sidecars, and a sidecar may be what opens the ports.

@@ -1,4 +1,5 @@
-//! Changes a running container without a restart: applies new live settings, and tracks an operator's pause.
+//! Changes a running container without a restart: applies new live settings, and tracks an operator's pause and
+//! commands.
 
 use std::sync::Arc;
 
@@ -58,6 +59,15 @@ impl AgentCore {
         } else if entry.ports.stage != StartupStage::ListenGrace {
             self.timers.set(Timer::Check(task), now);
         }
+    }
+
+    /// Reports the newest running `exec`, which may be the migration of a release.
+    pub(super) fn on_exec_changed(&mut self, now: Timestamp, task: TaskId, pid: u32, is_running: bool) {
+        let Some(entry) = self.tasks.get_mut(&task).filter(|it| !it.status.state.is_final()) else { return };
+        entry.execs.retain(|(other, _)| *other != pid);
+        entry.execs.extend(is_running.then_some((pid, now)));
+        entry.status.exec_started_at = entry.execs.last().map(|(_, at)| *at);
+        self.status_outbox.enqueue(task, entry.status.clone(), false);
     }
 
     /// Unpauses a container that must stop, so that it can run its pre-stop hook and handle its stop signal.

@@ -89,7 +89,10 @@ impl AgentCore {
         if entry.readiness.as_ref().is_none_or(|readiness| readiness.ready_since().is_some()) {
             entry.ports.stage = StartupStage::Passed;
         }
-        if entry.awaits_ports || !entry.assignment.watched_ports().is_empty() {
+        if entry.awaits_ports
+            || entry.assignment.reports_listeners
+            || !entry.assignment.watched_ports().is_empty()
+        {
             self.timers.set(Timer::ScanPorts(task), now);
         }
         let Some(readiness) = &mut entry.readiness else { return };

@@ -83,6 +83,7 @@ impl AgentCore {
         let ports_changed = (&entry.assignment.ports, &entry.assignment.route_ports)
             != (&assignment.ports, &assignment.route_ports);
         let needs_scan = ports_changed
+            || entry.assignment.reports_listeners != assignment.reports_listeners
             || (&entry.assignment.required_ports, &entry.assignment.waivable_ports)
                 != (&assignment.required_ports, &assignment.waivable_ports);
         let kept_files = entry.assignment.keeps_files;
@@ -234,6 +235,7 @@ impl AgentCore {
     pub(super) fn stop_task(&mut self, now: Timestamp, task: TaskId) {
         self.end_pause(task);
         self.cancel_checks(task);
+        self.scan_while_stopping(now, task);
         let Some(entry) = self.tasks.get_mut(&task) else { return };
         entry.phase = TaskPhase::Stopping;
         // The pre-stop hook has already run if the stop signal was sent before.
@@ -349,7 +351,8 @@ impl AgentCore {
             (TaskPhase::Preparing, Ok(check)) => {
                 entry.phase = TaskPhase::Ready;
                 entry.readiness = Readiness::new(&entry.assignment.spec.container, check).map(Box::new);
-                entry.awaits_ports = !entry.assignment.required_ports.is_empty();
+                entry.awaits_ports = !entry.assignment.required_ports.is_empty()
+                    || !entry.assignment.expected_ports.is_empty();
                 if entry.readiness.is_some() || entry.awaits_ports {
                     // Store the record before the container starts: the next agent process may have to run the checks.
                     self.unsaved_tasks.insert(task);

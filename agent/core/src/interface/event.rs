@@ -108,6 +108,12 @@ pub enum Event {
         pid: u32,
         is_paused: bool,
     },
+    /// An operator's non-interactive `exec` has started or exited.
+    ExecChanged {
+        task: TaskId,
+        pid: u32,
+        is_running: bool,
+    },
     RestartRequested {
         task: TaskId,
     },

@@ -20,6 +20,7 @@ fn service(
         affinity: swarm_model::SessionAffinity::None,
         replica_address: None,
         avoided_ports: [].into(),
+        held_ports: [].into(),
         extra_addresses: [].into(),
     }
 }

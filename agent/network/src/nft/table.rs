@@ -82,6 +82,8 @@ pub enum SetValue {
     Verdict,
     /// A dynamic set without values, to which rules can add elements and counters.
     Dynamic,
+    /// A set without values, whose elements the kernel removes after this time.
+    Expiring(std::time::Duration),
 }
 
 /// A field of a set's key or a map's value.

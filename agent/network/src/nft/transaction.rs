@@ -108,11 +108,13 @@ impl Transaction {
 
     fn add_set(&mut self, table: &Table, set: &Set) {
         const FLAG_MAP: u32 = 0x8;
+        const FLAG_TIMEOUT: u32 = 0x10;
         const FLAG_CHANGED_BY_PACKETS: u32 = 0x20;
         const DATA_IS_VERDICT: u32 = 0xffff_ff00;
         let flags = match set.value {
             SetValue::None => 0,
             SetValue::Dynamic => FLAG_CHANGED_BY_PACKETS,
+            SetValue::Expiring(_) => FLAG_TIMEOUT,
             SetValue::Fields(_) | SetValue::Verdict => FLAG_MAP,
         };
         self.last_set_id += 1;
@@ -126,6 +128,9 @@ impl Transaction {
             a.be32(5, encoded_length(set.key));
             match set.value {
                 SetValue::None | SetValue::Dynamic => {}
+                SetValue::Expiring(timeout) => {
+                    a.bytes(11, &(timeout.as_secs() * 1_000).to_be_bytes());
+                }
                 SetValue::Fields(fields) => {
                     a.be32(6, Field::total_datatype(fields));
                     a.be32(7, encoded_length(fields));
@@ -254,7 +259,7 @@ fn encode_byte_orders(set: &Set) -> Vec<u8> {
     let mut orders = vec![(0, order(set.key))];
     match set.value {
         SetValue::Fields(fields) => orders.push((1, order(fields))),
-        SetValue::None | SetValue::Dynamic | SetValue::Verdict => {}
+        SetValue::None | SetValue::Dynamic | SetValue::Verdict | SetValue::Expiring(_) => {}
     }
     let mut data = Vec::new();
     for (kind, order) in orders {

@@ -7,11 +7,12 @@ use ipnet::{Ipv4Net, Ipv6Net};
 use swarm_model::{MAX_BACKENDS, Protocol};
 
 use super::balancer_rules::{
-    self, BACKENDS_MAP, CONNECTIONS_SET, IPV6_SUBNETS, PORT_BACKENDS_MAP, REFUSED_SET, SERVED_KEYS,
+    self, BACKENDS_MAP, CONNECTIONS_SET, HELD_SET, IPV6_SUBNETS, PORT_BACKENDS_MAP, REFUSED_SET, SERVED_KEYS,
     SERVED_MAP, SERVICES_SET, UDP_SERVICES,
 };
 use crate::backend_slots;
 use crate::conntrack;
+use crate::ip_protocol::protocol_number;
 use crate::mesh::ConnectionCounters;
 use crate::netlink::{IpFamily, NetlinkError, Socket};
 use crate::nft::table::{ElementValue, concatenate, decode_address};
@@ -34,6 +35,7 @@ pub struct Balancer {
     /// The backends of each service address, in the order of their indexes in the nftables map.
     services: BTreeMap<Ipv4Addr, Vec<Ipv4Addr>>,
     ports: PortBackends,
+    held_ports: BTreeSet<SocketAddrV4>,
     /// The IPv6 subnets of the task's networks, as elements of [`IPV6_SUBNETS`].
     ipv6_subnets: BTreeSet<Element>,
     /// Whether the kernel's table may differ from this struct.
@@ -54,6 +56,7 @@ impl Balancer {
             balancer_chain_sizes,
             services,
             ports: PortBackends::new(),
+            held_ports: BTreeSet::new(),
             ipv6_subnets,
             stale: true,
         };
@@ -90,6 +93,33 @@ impl Balancer {
         record_port_changes(&mut changes, &before, &wanted);
         self.ports.extend(wanted);
         if changes.is_empty() { Ok(()) } else { self.commit(&changes) }
+    }
+
+    /// Call this before backends are removed, so that no connection is refused in between.
+    pub fn hold_ports(&mut self, ports: &BTreeSet<SocketAddrV4>) -> Result<(), NetlinkError> {
+        let mut changes = SetChanges::default();
+        for port in ports.iter().filter(|it| self.held_ports.insert(**it)) {
+            changes.replace(HELD_SET, None, Some(held_element(port)));
+        }
+        if changes.is_empty() { Ok(()) } else { self.commit(&changes) }
+    }
+
+    /// Releases the ports in `subnet`, except those in `kept`. Call this after backends are added.
+    pub fn release_ports(
+        &mut self,
+        subnet: Ipv4Net,
+        kept: &BTreeSet<SocketAddrV4>,
+    ) -> Result<(), NetlinkError> {
+        let released = self.held_ports.extract_if(.., |it| subnet.contains(it.ip()) && !kept.contains(it));
+        let released: Vec<Element> = released.map(|it| held_element(&it)).collect();
+        if released.is_empty() {
+            return Ok(());
+        }
+        // Deleting an expired element would fail, so it is added first.
+        let mut transaction = Transaction::new();
+        transaction.add_elements(&self.table, HELD_SET, &released);
+        transaction.delete_elements(&self.table, HELD_SET, &released);
+        transaction.commit(&mut self.netfilter_socket).or_else(|_| self.reload())
     }
 
     /// Removes the services outside `subnets`.
@@ -227,6 +257,7 @@ impl Balancer {
             record_service_change(&mut changes, address, None, Some(backends));
         }
         record_port_changes(&mut changes, &PortBackends::new(), &self.ports);
+        changes.add.insert(HELD_SET, self.held_ports.iter().map(held_element).collect());
         changes.add.insert(IPV6_SUBNETS, self.ipv6_subnets.iter().cloned().collect());
         changes.add.insert(UDP_SERVICES, udp_services.into_iter().map(address_element).collect());
         let mut transaction = Transaction::new();
@@ -295,6 +326,12 @@ fn record_port_changes(changes: &mut SetChanges, before: &PortBackends, after: &
             changes.replace(PORT_BACKENDS_MAP, old, new);
         }
     }
+}
+
+fn held_element(port: &SocketAddrV4) -> Element {
+    let key =
+        concatenate(&[&port.ip().octets(), &[protocol_number(Protocol::Tcp)], &port.port().to_be_bytes()]);
+    Element { key, value: ElementValue::None }
 }
 
 fn address_element(address: Ipv4Addr) -> Element {

@@ -8,6 +8,7 @@
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 use ipnet::Ipv4Net;
+use swarm_model::NetworkService;
 
 use crate::nft::expression::Compare::Equal;
 use crate::nft::expression::SlotChoice;
@@ -28,6 +29,9 @@ pub const PORT_BACKENDS_MAP: &str = "port_backends";
 const PORT_DRAWS: usize = 3;
 /// The set of all service addresses. No interface has them, so untranslated packets to them are rejected.
 pub const SERVICES_SET: &str = "services";
+/// The addresses and ports whose SYN packets are dropped, so that clients retry. Elements expire, because the daemon or
+/// the managers may fail before they remove them.
+pub const HELD_SET: &str = "held";
 
 /// The set of the task's IPv6 subnets. No other IPv6 state is needed, because IPv6 addresses end in IPv4 addresses.
 pub const IPV6_SUBNETS: &str = "ipv6_subnets";
@@ -45,7 +49,7 @@ const NAME_SERVER: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 11)
 pub const DNS_LISTEN_ADDRESS: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 11), 15353);
 
 pub fn balancer_table() -> Table {
-    use Field::{Index, Ipv4, Ipv6, Port};
+    use Field::{Index, Ipv4, Ipv6, Port, Protocol};
     let set = |name, key, value| Set { name, key, value };
     let name_server = || rule().destination(Ipv4Net::from(*NAME_SERVER.ip()));
     let redirect_dns = [
@@ -60,8 +64,12 @@ pub fn balancer_table() -> Table {
             on_overlay().destination_in(Equal, SERVED_KEYS).goto(&balancer_chain_name(1)),
         ]
     };
+    let held = || on_overlay().tcp_syn().endpoint_in(HELD_SET);
     let refuse = || {
         [
+            // A task that starts or stops may need its own service.
+            held().local_destination().accept(),
+            held().drop(),
             // Drop a packet that the NAT chain missed during an nftables update, so that the client sends it again.
             on_overlay().destination_in(Equal, SERVED_KEYS).drop(),
             on_overlay().destination_in(Equal, SERVICES_SET).count_destination(REFUSED_SET).reject(),
@@ -78,6 +86,7 @@ pub fn balancer_table() -> Table {
             set(BACKENDS_MAP, &[Ipv4, Index], SetValue::Fields(&[Ipv4])),
             set(PORT_BACKENDS_MAP, &[Ipv4, Port, Index], SetValue::Fields(&[Ipv4])),
             set(SERVICES_SET, &[Ipv4], SetValue::None),
+            set(HELD_SET, &[Ipv4, Protocol, Port], SetValue::Expiring(NetworkService::MAX_HOLD_TIME)),
             set(UDP_SERVICES, &[Ipv4], SetValue::Dynamic),
             set(CONNECTIONS_SET, &[Ipv4], SetValue::Dynamic),
             set(REFUSED_SET, &[Ipv4], SetValue::Dynamic),

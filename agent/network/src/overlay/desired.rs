@@ -26,6 +26,8 @@ pub struct Overlay {
     pub affinity_services: BTreeSet<Ipv4Addr>,
     /// The backends' TCP ports that get new connections only if their service has no other backend.
     pub avoided_ports: BTreeSet<SocketAddrV4>,
+    /// The TCP ports whose new connections wait. A hold ends by itself after [`swarm_model::NetworkService::MAX_HOLD_TIME`].
+    pub held_ports: BTreeSet<SocketAddrV4>,
 }
 
 impl Overlay {
@@ -44,6 +46,7 @@ impl Overlay {
             services,
             affinity_services: after.affinity_services.clone(),
             avoided_ports: after.avoided_ports.clone(),
+            held_ports: after.held_ports.clone(),
             ..*after
         }
     }

@@ -140,7 +140,9 @@ impl Overlays {
             let chosen = affinity_backends(task, overlay, &services);
             let own = chosen.iter().map(|(address, backends)| (*address, Some(backends)));
             let ports = member.balancer.replace_ports(overlay.subnet, port_backends(task, overlay));
-            match ports.and(member.balancer.apply(&services.clone().into_iter().chain(own).collect())) {
+            let ports = ports.and(member.balancer.hold_ports(&overlay.held_ports));
+            let applied = member.balancer.apply(&services.clone().into_iter().chain(own).collect());
+            match ports.and(member.balancer.release_ports(overlay.subnet, &overlay.held_ports)).and(applied) {
                 Ok(dropped) => removed.extend(dropped),
                 // The task may have locked its tables. That harms only itself and must not block other tasks' updates.
                 Err(error) if was_current => {
@@ -192,7 +194,7 @@ impl Overlays {
         let Some(overlay) = &segment.overlay else { return Err(unknown) };
         let (subnet, ipv6_subnet, mut services) =
             (overlay.subnet, overlay.ipv6_subnet, overlay.services.clone());
-        let ports = port_backends(task, overlay);
+        let (ports, held_ports) = (port_backends(task, overlay), overlay.held_ports.clone());
         services.extend(affinity_backends(task, overlay, &changed_services(None, overlay)));
         let member =
             self.members.get_mut(task).ok_or_else(|| TaskError::NotAttached { name: task.to_owned() })?;
@@ -204,6 +206,7 @@ impl Overlays {
         }
         member.balancer.replace_services(subnet, &services)?;
         member.balancer.replace_ports(subnet, ports)?;
+        member.balancer.hold_ports(&held_ports)?;
         segment.netns.try_clone().map_err(OverlayError::Namespace)
     }
 

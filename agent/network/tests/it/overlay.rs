@@ -39,6 +39,7 @@ pub fn empty_overlay() -> Overlay {
         endpoints: BTreeMap::new(),
         services: BTreeMap::new(),
         avoided_ports: [].into(),
+        held_ports: [].into(),
         affinity_services: BTreeSet::new(),
     }
 }
@@ -416,6 +417,39 @@ fn a_restart_of_the_daemon_disturbs_no_network() {
             udp_exchange(&sender, task_endpoint(SERVICE), TEST_TIMEOUT).unwrap().name,
             "1.2",
             "who sent before moves on"
+        );
+    });
+}
+
+#[test]
+fn a_held_port_delays_new_connections_until_it_is_released_or_expires() {
+    with_network(1, |world, net| {
+        let [server, client] = [0, 1].map(|number| net.start_task(world, 1, number));
+        let connect = |from: &Task, to, millis| {
+            from.within(|| Connection::open(task_endpoint(to), Duration::from_millis(millis)))
+        };
+        let held = [SERVICE, address(0)].map(task_endpoint);
+        net.set_backends(world, &[0]);
+        let mut open = connect(&client, SERVICE, 30_000).unwrap();
+        net.overlay.held_ports = held.into();
+        for (backends, to) in [(&[][..], SERVICE), (&[0], SERVICE), (&[0], address(0))] {
+            net.set_backends(world, backends);
+            assert_eq!(connect(&client, to, 200).err().map(|it| it.kind()), Some(io::ErrorKind::TimedOut));
+        }
+        open.echo("still open").unwrap();
+        connect(&server, SERVICE, 5_000).expect("a task reaches itself");
+        net.overlay.held_ports.clear();
+        net.apply(world);
+        connect(&client, SERVICE, 5_000).expect("the port is released");
+
+        net.overlay.held_ports = held.into();
+        net.apply(world);
+        connect(&client, SERVICE, 60_000).expect("the hold expires");
+        net.overlay.held_ports.clear();
+        net.set_backends(world, &[]);
+        assert_eq!(
+            connect(&client, SERVICE, 5_000).err().map(|it| it.kind()),
+            Some(io::ErrorKind::ConnectionRefused)
         );
     });
 }

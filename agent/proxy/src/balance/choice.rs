@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 use rand::RngExt;
 use swarm_model::EjectionReason;
 
-use super::Balancer;
 use super::peers::Fault;
 use super::sticky::Visitor;
+use super::{Balancer, RequestTarget};
 
 /// A new or readmitted replica's weight rises from the minimum to 1 in this time.
 const SLOW_START: Duration = Duration::from_secs(10);
@@ -41,6 +41,7 @@ pub struct Choice {
     /// The wait for response headers after which the attempt is late.
     pub late_after: Duration,
     pub visitor: Option<Visitor>,
+    pub target: RequestTarget,
     pub(super) basis: Basis,
     pub(super) has_outcome: bool,
 }
@@ -94,7 +95,8 @@ impl Balancer {
 
     /// Chooses a sticky client's own replica. Returns `None` if the client must move, because the replica fails or hangs.
     pub fn choose_own(&mut self, index: usize, class: RequestClass, now: Instant) -> Option<Choice> {
-        if self.ejected.get(&index).is_none_or(|it| self.reason(index, it) == EjectionReason::Slow) {
+        if self.ejected.get(&index).is_none_or(|it| self.reason(index, &it.evidence) == EjectionReason::Slow)
+        {
             return Some(self.start(index, Basis::Sticky, class));
         }
         self.find_trial(&|it| it == index, class, now).map(|_| self.start(index, Basis::Trial, class))
@@ -102,7 +104,14 @@ impl Balancer {
 
     fn start(&mut self, index: usize, basis: Basis, class: RequestClass) -> Choice {
         self.retry_debt = self.retry_debt.saturating_sub(u32::from(class != RequestClass::Retry));
-        Choice { index, basis, late_after: self.peers.late_after(), visitor: None, has_outcome: false }
+        Choice {
+            index,
+            basis,
+            late_after: self.peers.late_after(),
+            visitor: None,
+            target: RequestTarget::Page,
+            has_outcome: false,
+        }
     }
 
     fn find_trial(

@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use rand::RngExt;
 
-use super::Balancer;
 use super::choice::{Basis, Choice};
 use super::peers::Fault;
 use super::probation::Probation;
 use super::suspicion::{Evidence, Suspicion};
+use super::{Balancer, MissedResponses, UNANSWERED_FOR_HANG};
 
 /// If the trusted replicas are this bad, no replica is an outlier, and all ejections end.
 const COLLAPSE_RATE: f64 = 0.75;
@@ -41,7 +41,8 @@ impl Balancer {
         }
         match outcome {
             Outcome::Response(latency) => {
-                self.replicas[index].unanswered = 0;
+                self.replicas[index].missed = MissedResponses::default();
+                self.prompt_urls.record_response(choice.target, is_first);
                 if self.is_trusted(index) {
                     self.peers.record_latency(latency);
                 }
@@ -50,9 +51,16 @@ impl Balancer {
                 }
             }
             Outcome::Failed => self.record_fault(choice, Fault::Error, now, rng),
-            Outcome::Late => self.record_fault(choice, Fault::Late, now, rng),
+            Outcome::Late => {
+                self.replicas[index].missed.late += 1;
+                self.record_fault(choice, Fault::Late, now, rng);
+            }
             Outcome::Unanswered => {
-                self.replicas[index].unanswered = self.replicas[index].unanswered.saturating_add(1)
+                self.replicas[index].missed.unanswered += 1;
+                self.replicas[index].missed.stuck += u64::from(!self.may_be_long_poll(choice));
+                if let Some(evidence) = self.evidence_of_freeze(index) {
+                    self.eject(index, evidence, now, rng);
+                }
             }
             Outcome::Cancelled => {}
         }
@@ -91,6 +99,27 @@ impl Balancer {
             None => return self.record_trusted_fault(choice, fault),
         };
         if let Some(evidence) = evidence {
+            self.eject(index, evidence, now, rng);
+        }
+    }
+
+    /// Patient clients all end up waiting for a frozen replica, so no further request comes for the sequential test.
+    fn evidence_of_freeze(&self, index: usize) -> Option<Evidence> {
+        let stuck = self.replicas[index].missed.stuck;
+        let suspicion = self.suspects.get(&index).filter(|_| stuck >= UNANSWERED_FOR_HANG)?;
+        let peers = self.replicas.iter().filter(|it| it.backend.revision == self.revision(index));
+        let responsive = peers.clone().filter(|it| it.missed.late == 0).count();
+        let evidence = Evidence { own: (stuck, stuck), ..suspicion.evidence(Fault::Late, &self.peers) };
+        (responsive * 2 >= peers.count()).then_some(evidence)
+    }
+
+    /// Starts or restarts a probation. A replica above the limit stays a suspect.
+    fn eject(&mut self, index: usize, evidence: Evidence, now: Instant, rng: &mut impl RngExt) {
+        let (ejection, revision) = (self.ejection(index, &evidence), self.revision(index));
+        let ejected_peers = self.ejected.keys().filter(|it| self.revision(**it) == revision).count();
+        let is_allowed = self.ejected.len() < ejection.limit(self.replicas.len())
+            && ejected_peers < ejection.limit(self.revision_sizes[&revision]);
+        if is_allowed || self.is_ejected(index) {
             self.suspects.remove(&index);
             self.ejected.insert(index, Probation::new(evidence, &mut self.replicas[index].backoff, now, rng));
         }

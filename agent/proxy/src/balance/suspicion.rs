@@ -68,15 +68,19 @@ impl Suspicion {
     /// Records a bad request that went to the suspect with the probability `share`. Returns the evidence once it suffices.
     pub fn record_own_fault(&mut self, fault: Fault, share: f64, peers: &PeerStats) -> Option<Evidence> {
         self.multiply(fault, share_of_faults(share, peers.rate(fault)) / share);
+        (self.odds[fault as usize] >= EJECTION_ODDS).then(|| self.evidence(fault, peers))
+    }
+
+    pub fn evidence(&self, fault: Fault, peers: &PeerStats) -> Evidence {
         let since = |start: Counts, end: Counts| {
             let faults = end.faults[fault as usize] - start.faults[fault as usize];
             (faults, (end.requests - start.requests).max(faults))
         };
-        (self.odds[fault as usize] >= EJECTION_ODDS).then(|| Evidence {
+        Evidence {
             fault,
             own: since(Counts::default(), self.counts),
             peers: since(self.peers_at_start, peers.counts),
-        })
+        }
     }
 
     /// Remembers a client, and returns whether it is new.
@@ -87,7 +91,7 @@ impl Suspicion {
     }
 
     fn multiply(&mut self, fault: Fault, factor: f64) {
-        self.odds[fault as usize] = (self.odds[fault as usize] * factor).max(1.0);
+        self.odds[fault as usize] = (self.odds[fault as usize] * factor).clamp(1.0, EJECTION_ODDS);
     }
 }
 

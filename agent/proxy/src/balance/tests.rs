@@ -7,6 +7,7 @@ use rand::rngs::SmallRng;
 
 use self::traffic::Behaviour::{self, Fails, Hangs, Healthy, Slow};
 use self::traffic::{GET, POST, Request, Site};
+use super::{Outcome, RequestClass, RequestTarget};
 
 type Mix = fn(u64, &mut SmallRng) -> Request;
 
@@ -178,4 +179,43 @@ fn an_ejection_survives_scaling_but_not_the_failure_or_removal_of_its_peers() {
     assert_eq!(site.ejected(), [0]);
     site.deploy(&[1], None);
     assert_eq!(site.ejected(), [0; 0]);
+}
+
+#[test]
+fn any_minority_that_fails_outright_is_ejected_but_only_a_third_that_is_slow() {
+    for (bad, replicas) in [(2, 5), (3, 7), (4, 9)] {
+        for (seed, fault) in seeds().flat_map(|seed| [Fails(100), Hangs, Slow].map(|it| (seed, it))) {
+            let mut site = Site::new(seed, replicas);
+            site.run(11, 20, MIXED);
+            site.behaviours[..bad].fill(fault);
+            site.run(20, 80, MIXED);
+            let tally = site.run(20, 80, MIXED);
+            let expected = if fault == Slow { replicas / 3 } else { bad };
+            assert_eq!(site.ejected().len(), expected, "seed {seed}, {bad} of {replicas}, {fault:?}");
+            assert!(tally.failed * 100 <= tally.requests, "seed {seed}, {fault:?}: {tally:?}");
+        }
+    }
+}
+
+#[test]
+fn three_stuck_requests_eject_a_replica_unless_they_may_be_long_polls_or_its_peers_wait_too() {
+    let (known, unknown) = (RequestTarget::Url(1), RequestTarget::Url(2));
+    for (target, waiting, expected) in [
+        (known, &[0, 0, 0][..], &[0][..]),
+        (RequestTarget::Page, &[0, 0, 0], &[0]),
+        (known, &[0, 0], &[]),
+        (unknown, &[0, 0, 0], &[]),
+        (known, &[0, 1, 0, 0], &[]),
+    ] {
+        let mut site = Site::new(1, 3);
+        let now = site.now();
+        let mut send = |index, target, outcomes: &[Outcome]| {
+            let mut choice = site.balancer.choose_own(index, RequestClass::Repeatable, now).unwrap();
+            choice.target = target;
+            outcomes.iter().for_each(|it| site.balancer.record(&mut choice, *it, now, &mut site.rng));
+        };
+        send(1, known, &[Outcome::Response(std::time::Duration::ZERO)]);
+        waiting.iter().for_each(|index| send(*index, target, &[Outcome::Late, Outcome::Unanswered]));
+        assert_eq!(site.ejected(), expected, "{target:?} {waiting:?}");
+    }
 }

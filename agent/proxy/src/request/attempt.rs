@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use tokio::time::timeout_at;
 
-use crate::balance::{Choice, Outcome, RequestClass};
+use crate::balance::{Choice, Outcome, RequestClass, RequestTarget};
 use crate::routing::Route;
 use crate::upload::UploadProgress;
 
@@ -23,6 +23,8 @@ pub struct Attempt {
     /// The start of the wait for the backend: the choice, or the end of the upload.
     waits_since: Instant,
     last_outcome: Option<Outcome>,
+    /// Whether the attempt is unanswered but may be a long poll. The meter then counts it only if its client leaves.
+    is_parked: bool,
 }
 
 impl Attempt {
@@ -33,7 +35,11 @@ impl Attempt {
         upload: Option<Arc<UploadProgress>>,
         now: Instant,
     ) -> Self {
-        Self { route, thread, choice, upload, waits_since: now, last_outcome: None }
+        Self { route, thread, choice, upload, waits_since: now, last_outcome: None, is_parked: false }
+    }
+
+    pub fn set_target(&mut self, target: RequestTarget) {
+        self.choice.target = target;
     }
 
     pub fn late_after(&self) -> Duration {
@@ -56,7 +62,10 @@ impl Attempt {
     ) -> Option<F::Output> {
         let limit = limit.max(Duration::from_millis(self.route.spec.timeout_ms / TIMEOUT_DIVISOR));
         let limit = limit.max(self.route.balancer.lock().longest_normal_wait());
-        self.wait(future, limit).await.or_else(|| self.record_missing(Outcome::Unanswered))
+        self.wait(future, limit).await.or_else(|| {
+            self.is_parked = self.route.balancer.lock().may_be_long_poll(&self.choice);
+            self.record_missing(Outcome::Unanswered)
+        })
     }
 
     /// Waits until the backend has made no progress for `limit`. The pauses of an uploading client do not count.
@@ -111,7 +120,10 @@ impl Attempt {
     fn record(&mut self, outcome: Outcome, now: Instant) {
         self.last_outcome = Some(outcome);
         self.route.balancer.lock().record(&mut self.choice, outcome, now, &mut rand::rng());
-        self.route.meter.count_outcome(self.thread, self.revision(), outcome, now);
+        self.is_parked &= outcome == Outcome::Unanswered;
+        if !self.is_parked {
+            self.route.meter.count_outcome(self.thread, self.revision(), outcome, now);
+        }
     }
 
     fn revision(&self) -> u64 {
@@ -121,6 +133,9 @@ impl Attempt {
 
 impl Drop for Attempt {
     fn drop(&mut self) {
+        if self.is_parked {
+            self.route.meter.count_outcome(self.thread, self.revision(), Outcome::Unanswered, Instant::now());
+        }
         // A client may give up before a request is late, if the route's median is long.
         let is_abandoned =
             || self.backend_idle_since().elapsed() >= MIN_ABANDONED_WAIT.max(self.choice.late_after / 2);

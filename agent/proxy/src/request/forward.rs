@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use http::header::{CONTENT_LENGTH, HOST, TRANSFER_ENCODING};
+use http::header::{ACCEPT, CONTENT_LENGTH, HOST, TRANSFER_ENCODING};
 use http::uri::{PathAndQuery, Scheme};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
 use hyper::body::{Body, Incoming};
@@ -17,10 +17,10 @@ use super::headers::remove_hop_by_hop;
 use super::record::{RequestRecord, has_grpc_error};
 use super::response::LocalAnswer;
 use super::wake;
-use crate::balance::RequestClass;
+use crate::balance::{RequestClass, RequestTarget};
 use crate::endpoint::{BackendLease, Endpoint};
 use crate::interim::InterimSender;
-use crate::routing::{Affinity, Route};
+use crate::routing::{Affinity, Route, stable_hash};
 use crate::upload::Upload;
 
 /// The maximum number of times that a request is sent. Failed connection attempts do not count.
@@ -51,6 +51,7 @@ pub async fn forward(
             acquire_backend(&mut route, target.affinity, class, failed.as_ref(), record).await?;
         let class = std::mem::replace(&mut class, RequestClass::Retry);
         record.awaits_backend = false;
+        attempt.set_target(classify_target(&request, &target.path));
         set_request_target(&mut request, target, &route).ok_or(StatusCode::BAD_REQUEST)?;
         let copy = replayable.then(|| copy_head(&request));
         relay_interim_responses(&mut request, target);
@@ -85,6 +86,16 @@ pub async fn forward(
         failed = (number > 0 || !is_sticky).then(|| lease.endpoint.clone());
     }
     Err(StatusCode::BAD_GATEWAY.into())
+}
+
+fn classify_target(request: &Request<Upload>, path: &PathAndQuery) -> RequestTarget {
+    let is_navigation =
+        request.headers().get(ACCEPT).is_some_and(|it| it.as_bytes().starts_with(b"text/html"));
+    if is_navigation || path == "/" {
+        RequestTarget::Page
+    } else {
+        RequestTarget::Url(stable_hash(0, path.as_str().as_bytes()))
+    }
 }
 
 /// Records a response, and returns whether the client gets it. If not, the request is repeated.

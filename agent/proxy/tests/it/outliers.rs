@@ -120,3 +120,18 @@ async fn a_request_is_unanswered_only_after_its_upload_has_ended() {
     send(&mut upload, "b").await;
     proxy.wait_for_traffic(|it| it.host == "upload" && it.unanswered == 1).await;
 }
+
+#[tokio::test]
+async fn a_possible_long_poll_is_unanswered_only_when_its_client_leaves() {
+    let (_listener, backend) = listen(4).await;
+    let routes = ["poll", "page"]
+        .map(|host| swarm_proxy::protocol::Route { timeout_ms: 12_000, ..route(host, "/", &[backend]) });
+    let mut proxy =
+        TestProxy::start(Limits { slow_response_after: SHORT_TIMEOUT, ..TEST_LIMITS }, routes.into()).await;
+    let poll = proxy.open("GET /events HTTP/1.1\r\nhost: poll\r\n\r\n").await;
+    proxy.wait_for_traffic(|it| it.late == 1).await;
+    let _page = proxy.open("GET /events HTTP/1.1\r\nhost: page\r\naccept: text/html\r\n\r\n").await;
+    proxy.wait_for_traffic(|it| it.host == "page" && it.unanswered == 1).await;
+    drop(poll);
+    proxy.wait_for_traffic(|it| it.host == "poll" && it.unanswered == 1).await;
+}

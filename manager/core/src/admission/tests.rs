@@ -134,6 +134,7 @@ impl Fixture {
             not_before: None,
             restarts: 0,
             inherited_ports: [].into(),
+            expected_ports: [].into(),
         })]);
     }
 }

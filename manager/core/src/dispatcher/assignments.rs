@@ -186,6 +186,8 @@ impl Assignments {
             route_ports: route_backends::proxy_target_ports(service, task, store),
             waivable_ports: waivable_ports(store, service, task, &required_ports),
             required_ports,
+            reports_listeners: store.has_undeclared_ports(service),
+            expected_ports: task.expected_ports.clone(),
             keeps_files: keeps_writable_layer(store, service, task),
             can_sleep: self.sleeping_candidates.contains(&service.id)
                 && is_equivalent(service, task.revision),

@@ -95,6 +95,8 @@ impl ImagePulls {
             route_ports: [].into(),
             required_ports: [].into(),
             waivable_ports: Default::default(),
+            reports_listeners: false,
+            expected_ports: [].into(),
             keeps_files: false,
             can_sleep: false,
             settings_version: 0,

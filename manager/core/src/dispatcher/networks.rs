@@ -13,6 +13,7 @@ use swarm_model::{
     NetworksDelta, NodeId, Service, ServiceId, ServiceSpec, TableVersion, Task, TaskId, Timestamp,
 };
 
+use super::connection_holds::HeldPorts;
 use super::mesh::{MAX_ENTRIES_PER_SECOND, MAX_SEND_INTERVAL, MESSAGE_OVERHEAD_ENTRIES};
 use crate::interface::{Effect, SessionId};
 use crate::store::Store;
@@ -29,6 +30,7 @@ pub(crate) struct NetworkDispatcher {
     members: BTreeMap<NetworkId, BTreeMap<NodeId, BTreeSet<TaskId>>>,
     /// Removed services that are still in the store. Other services may take over their names and addresses.
     removed_services: BTreeMap<NetworkId, BTreeSet<ServiceId>>,
+    held_ports: HeldPorts,
     nodes: BTreeMap<NodeId, AgentSync>,
     /// The nodes that have unsent changes or an unacknowledged message.
     pending_nodes: BTreeSet<NodeId>,
@@ -68,6 +70,7 @@ impl NetworkDispatcher {
             last_version: 0,
             members: BTreeMap::new(),
             removed_services: BTreeMap::new(),
+            held_ports: HeldPorts::new(),
             nodes: BTreeMap::new(),
             pending_nodes: BTreeSet::new(),
             next_send_at: Timestamp::ZERO,
@@ -134,6 +137,15 @@ impl NetworkDispatcher {
 
     pub fn mark_service(&mut self, network: NetworkId, service: ServiceId) {
         self.mark_row(network, NetworkRow::Service(service));
+    }
+
+    pub fn set_held_ports(&mut self, held: HeldPorts) {
+        let before = std::mem::take(&mut self.held_ports);
+        for (network, service) in before.keys().chain(held.keys()).filter(|it| before.get(it) != held.get(it))
+        {
+            self.mark_service(*network, *service);
+        }
+        self.held_ports = held;
     }
 
     pub fn mark_endpoints(&mut self, task: &Task) {
@@ -215,8 +227,13 @@ impl NetworkDispatcher {
         if now < self.next_send_at {
             return;
         }
-        let mut rows =
-            RowCache { store, select_backends, services: BTreeMap::new(), tables: BTreeMap::new() };
+        let mut rows = RowCache {
+            store,
+            select_backends,
+            held_ports: &self.held_ports,
+            services: BTreeMap::new(),
+            tables: BTreeMap::new(),
+        };
         let mut entries = 0;
         let due: Vec<NodeId> =
             self.pending_nodes.iter().filter(|node| self.nodes[node].is_send_due()).copied().collect();
@@ -269,6 +286,7 @@ fn entry_count(change: &NetworkChange) -> u64 {
 struct RowCache<'a> {
     store: &'a Store,
     select_backends: BackendSelector<'a>,
+    held_ports: &'a HeldPorts,
     services: BTreeMap<(NetworkId, ServiceId), Option<NetworkService>>,
     tables: BTreeMap<NetworkId, Arc<NetworkTable>>,
 }
@@ -324,7 +342,14 @@ impl RowCache<'_> {
 
     fn service_row(&mut self, network: &Network, id: ServiceId) -> Option<NetworkService> {
         let found = self.services.entry((network.id, id));
-        found.or_insert_with(|| network_service(self.store, network, id, self.select_backends)).clone()
+        let build = || {
+            let held_ports = self.held_ports.get(&(network.id, id)).cloned().unwrap_or_default();
+            Some(NetworkService {
+                held_ports,
+                ..network_service(self.store, network, id, self.select_backends)?
+            })
+        };
+        found.or_insert_with(build).clone()
     }
 }
 
@@ -389,6 +414,7 @@ fn network_service(
         replica_address,
         extra_addresses,
         avoided_ports,
+        held_ports: BTreeSet::new(),
     };
     if record.removed { removed_service_row(row, store, network) } else { Some(row) }
 }

@@ -305,6 +305,7 @@ mod files {
             not_before: None,
             restarts: 0,
             inherited_ports: [].into(),
+            expected_ports: [].into(),
         });
         let first = [Action::CreateCluster(Box::new(cluster())), Action::CreateNode(Box::new(member(1)))];
         let service = Action::CreateService(Box::new(service));

@@ -4,7 +4,7 @@ use swarm_model::{ClusterEncryption, Node, NodeId, Service, ServiceId, Task, Tim
 
 use super::timers::Timer;
 use super::transitions::ClusterTransitions;
-use super::{Context, Leader, heartbeat_period};
+use super::{Context, Leader, heartbeat_period, release_trials};
 use crate::interface::{CloseReason, Effect};
 use crate::observed::fleet::reconnect_grace;
 use crate::store::{Store, StoreChange};
@@ -153,11 +153,17 @@ impl Leader {
     }
 
     fn service_changed(&mut self, id: ServiceId, before: Option<&Service>, cx: &mut Context<'_>) {
-        // Recheck the stacks, because a deployment that failed on this paused update succeeds if the update completes.
-        if before.and_then(|it| it.update.as_ref()).is_some_and(|it| it.state == UpdateState::Paused) {
+        // Recheck the stacks, because a deployment that failed on this update succeeds if it completes after all.
+        if before
+            .and_then(|it| it.update.as_ref())
+            .is_some_and(|it| it.state == UpdateState::Paused || it.second_try.is_some())
+        {
             self.timers.set(Timer::Stacks, Some(cx.now));
         }
         let Some(service) = cx.store.service(id) else { return };
+        if self.release_monitor.is_active() || release_trials::judged_update(service, cx.store).is_some() {
+            self.timers.set(Timer::Releases, Some(cx.now));
+        }
         self.dispatcher.service_changed(service, before, &self.observed, cx.store);
         self.autoscalers.track(service, &mut self.observed, &mut self.timers);
         self.planner.service_changed(service, before, &mut self.observed, cx.store);

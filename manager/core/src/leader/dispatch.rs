@@ -18,8 +18,8 @@ use swarm_model::{
 use super::Context;
 use super::timers::{Timer, Timers};
 use crate::dispatcher::{
-    Assignments, DrainGates, FileDispatcher, Mesh, NETWORKS_FORMAT, NetworkDispatcher, ROUTES_FORMAT,
-    RouteTasks, Routes, TaskFiles,
+    Assignments, ConnectionHolds, DrainGates, FileDispatcher, Mesh, NETWORKS_FORMAT, NetworkDispatcher,
+    ROUTES_FORMAT, RouteTasks, Routes, TaskFiles,
 };
 use crate::interface::{Effect, SessionId};
 use crate::observed::fleet::Liveness;
@@ -39,6 +39,7 @@ pub(crate) struct Dispatcher {
     /// The services and ports that routes used for forward authentication after the last change of a service.
     auth_targets: BTreeSet<(ServiceId, u16)>,
     drain_gates: DrainGates,
+    connection_holds: ConnectionHolds,
     /// The first version of the route table that shows whether a service is asleep.
     sleep_versions: BTreeMap<ServiceId, u64>,
     /// Whether tasks on nodes that have not reported yet are presumed to be running.
@@ -60,6 +61,7 @@ impl Dispatcher {
             routes: Routes::new(term, store),
             auth_targets: route_rows::auth_targets(store),
             drain_gates: DrainGates::default(),
+            connection_holds: ConnectionHolds::default(),
             sleep_versions: BTreeMap::new(),
             presumes_running: false,
             managers: raft_membership::manager_addresses(store),
@@ -242,6 +244,12 @@ impl Dispatcher {
     }
 
     fn flush_networks(&mut self, observed: &ObservedState, cx: &mut Context<'_>) {
+        self.networks.set_held_ports(self.connection_holds.refresh(
+            &self.drain_gates,
+            observed,
+            cx.store,
+            cx.now,
+        ));
         let mesh = &self.mesh;
         self.networks.flush(
             cx.now,

@@ -14,6 +14,7 @@ mod dirty_slots;
 mod emit;
 mod free_capacity;
 mod inherited_ports;
+mod members;
 mod moves;
 mod node_condition;
 mod outdated_volumes;

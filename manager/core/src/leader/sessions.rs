@@ -10,14 +10,11 @@ use swarm_model::{
 
 use super::faulty_nodes::{FAULT_CHECK_INTERVAL, has_traffic_fault};
 use super::timers::Timer;
-use super::{Context, Leader, heartbeat_period};
+use super::{Context, Leader, heartbeat_period, release_trials};
 use crate::interface::{CloseReason, Effect, MemoryReport, SessionId};
 use crate::observed::fleet::{AgentContact, Liveness};
 use crate::observed::{ObservedState, StatusChange};
 use crate::store::Store;
-
-/// The minimum interval between evaluations of an update's request statistics, however many nodes report.
-const UPDATE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Leader {
     /// Opens a session for a node of the cluster, replacing the node's older session.
@@ -192,11 +189,15 @@ impl Leader {
         self.dispatcher.start_routes();
         for entry in &entries {
             let changed = self.observed.ejections.record(entry, &self.observed.serving, cx.store, cx.now);
-            self.ejections_changed(changed, cx);
+            self.avoidance_changed(changed, cx);
+            self.observed.releases.record(entry, cx.now);
+            if entry.requests.failed_attempts() > 0 || entry.requests.waiting_requests > 0 {
+                self.timers.set_if_earlier(Timer::Releases, cx.now + release_trials::CHECK_INTERVAL);
+            }
         }
 
         for service in self.observed.traffic.record_requests(node, entries, cx.store, cx.now) {
-            self.timers.set_if_earlier(Timer::Service(service), cx.now + UPDATE_CHECK_INTERVAL);
+            self.timers.set_if_earlier(Timer::Service(service), cx.now + release_trials::CHECK_INTERVAL);
         }
     }
 

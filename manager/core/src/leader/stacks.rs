@@ -12,6 +12,7 @@ use swarm_model::{
     StackStatus, Task, TaskState, Timestamp, UpdateState, UpdateStatus, legacy_text,
 };
 
+use super::second_try;
 use super::timers::{Timer, Timers};
 use crate::admission::AnyCommand;
 use crate::admission::file::RemoveFile;
@@ -41,6 +42,8 @@ pub(crate) enum StackStep {
         stack: Arc<Stack>,
         failure_reason: String,
     },
+    /// Deploys the revision that was rolled back once more.
+    Retry(Arc<Stack>),
     /// Removes an expired preview, or an unused network, secret or config that a stack left behind.
     Remove(AnyCommand),
 }
@@ -141,6 +144,9 @@ impl DeploymentCheck<'_> {
             let (stack, version) = (stack.name.clone(), stack.version);
             Some(StackStep::Propose(Action::SetStackStatus { stack, version, status }))
         };
+        if second_try::is_due_for_stack(stack, self.observed, store) {
+            return Some(StackStep::Retry(Arc::clone(stack)));
+        }
         if matches!(state, StackState::Done | StackState::RolledBack | StackState::Removing) {
             return None;
         }
@@ -171,8 +177,7 @@ impl DeploymentCheck<'_> {
     /// Whether an update has failed its requests, but the stack is not rolled back: the update is paused while old tasks
     /// serve, or the requests may have failed because an updated service is migrating its data.
     fn stays_after_failed_requests(&self, stack: &Stack, store: &Store) -> bool {
-        let names = stack.current_revision().into_iter().flat_map(|revision| revision.services.keys());
-        let services = names.filter_map(|name| store.service_by_name(name));
+        let services = store.services_of_stack(stack);
         let mut updated = services.filter_map(|it| {
             Some((it, it.update.as_ref().filter(|it| it.started_at >= stack.status.since)?))
         });
@@ -190,8 +195,7 @@ impl DeploymentCheck<'_> {
 
     /// Whether a task of the stack is still starting. A rollback could interrupt its import or migration of data.
     fn has_slow_start(&self, stack: &Stack, store: &Store) -> bool {
-        let names = stack.current_revision().into_iter().flat_map(|revision| revision.services.keys());
-        let services = names.filter_map(|name| store.service_by_name(name));
+        let services = store.services_of_stack(stack);
         let mut tasks = services.flat_map(|service| store.tasks_of_service(service.id));
         tasks.any(|task| {
             let observed = self.observed.tasks.get(task.id);
@@ -358,7 +362,12 @@ impl DeploymentCheck<'_> {
                         let reason = not_ready_reason(timeout, &waiting.status.message);
                         return DeployProgress::Failed(format!("slot {slot}: {reason}"));
                     }
-                    let is_kept = self.observed.may_keep_starting(task, store);
+                    let is_kept = self.observed.may_keep_starting(task, store)
+                        || self
+                            .observed
+                            .tasks
+                            .get(task.id)
+                            .is_some_and(|it| it.status.awaits_expected_ports());
                     is_stuck |= is_late && !is_kept && !is_running;
                 }
                 DeployProgress::Failed(reason) => {
@@ -502,8 +511,7 @@ fn is_fully_removed(stack: &Stack, store: &Store) -> bool {
 
 /// Whether a canary update is running or just finished. It may take days, so it suspends the deployment timeout.
 fn is_held_by_canary(stack: &Stack, store: &Store, now: Timestamp) -> bool {
-    let names = stack.current_revision().into_iter().flat_map(|revision| revision.services.keys());
-    let services = names.filter_map(|name| store.service_by_name(name)).filter(|it| it.spec.canary.is_some());
+    let services = store.services_of_stack(stack).filter(|it| it.spec.canary.is_some());
     services.filter_map(|service| service.update.as_ref()).any(|update| match update.state {
         UpdateState::Updating => true,
         UpdateState::Completed => update.completed_at.is_some_and(|end| now.since(end) < MAX_DEPLOYMENT_WAIT),

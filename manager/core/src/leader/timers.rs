@@ -30,6 +30,8 @@ pub(crate) enum Timer {
     Autoscale,
     /// Idle services may fall asleep.
     Sleep,
+    /// The updates that visitors can notice are due for a check.
+    Releases,
     /// Stack deployments may have progressed.
     Stacks,
     /// A service is due for reconciliation, e.g. after a restart delay or an update's monitor period.

@@ -101,6 +101,12 @@ impl ManagerCore {
                         self.propose_internal(decision);
                     }
                 }
+                StackStep::Retry(stack) => {
+                    let by = stack.revisions.get(&(stack.revision - 1)).and_then(|it| it.by.clone());
+                    let by = by.map_or(Principal::Manager, |actor| self.deployer(actor, &stack.name));
+                    let decision = self.with_admission(&by, |admission| admission.retry_stack(&stack));
+                    self.propose_internal(decision);
+                }
                 StackStep::RollBack { stack, failure_reason: reason } => {
                     tracing::warn!(
                         stack.name = stack.name,

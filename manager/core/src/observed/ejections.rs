@@ -46,7 +46,7 @@ impl Ejections {
         for ejection in entry.ejections.iter().filter(|it| ports.contains(&it.address.port())) {
             // Proxies may disagree, so the limit applies again to the sum of their ejections.
             let is_allowed =
-                |id: &&TaskId| tasks.contains_key(id) || tasks.len() < Ejection::limit(by_address.len());
+                |id: &&TaskId| tasks.contains_key(id) || tasks.len() < ejection.limit(by_address.len());
             let Some(&id) = by_address.get(ejection.address.ip()).filter(is_allowed) else { continue };
             let task =
                 tasks.entry(id).or_insert_with(|| EjectedTask { since: now, reports: BTreeMap::new() });

@@ -23,6 +23,19 @@ pub(crate) struct ObservedTask {
     pub crash: Option<Crash>,
     /// The open ports of the last status that had any. A final status has none.
     pub last_open_ports: BTreeSet<u16>,
+    /// The same for all listening ports.
+    pub last_listening_ports: BTreeSet<u16>,
+    /// The start of the newest `exec` so far, by the agent's clock and by the leader's.
+    newest_exec: Option<(Timestamp, Timestamp)>,
+    pub exec_ended_at: Timestamp,
+}
+
+impl ObservedTask {
+    /// Returns when the newest running non-interactive `exec` began. For a new leader, that is its first report.
+    pub fn exec_since(&self) -> Option<Timestamp> {
+        let (by_agent, by_leader) = self.newest_exec?;
+        Some(by_leader - by_agent.since(self.status.exec_started_at?))
+    }
 }
 
 /// A container failure after which the agent restarts the same task. Times are by the leader's clock.
@@ -102,9 +115,11 @@ impl TaskObservations {
         self.tasks.get(&task).is_some_and(|observed| observed.status.is_paused)
     }
 
-    /// Whether the task waits for a required port. See [`TaskStatus::awaits_ports`].
+    /// Whether the task waits for a required port, or for an undeclared one while it serves on a declared one.
     pub fn awaits_ports(&self, task: TaskId) -> bool {
-        self.tasks.get(&task).is_some_and(|observed| observed.status.awaits_ports())
+        self.tasks.get(&task).is_some_and(|ObservedTask { status, last_open_ports, .. }| {
+            status.awaits_ports() || status.awaits_expected_ports() && !last_open_ports.is_empty()
+        })
     }
 
     pub fn awaits_restart(&self, task: TaskId) -> bool {
@@ -121,10 +136,21 @@ impl TaskObservations {
         let running_since = ran.or(runs.then_some(Duration::ZERO)).map(|ran| now - ran);
         let since = running_since.filter(|_| runs).unwrap_or(now);
         let last_open_ports = status.ports.as_ref().map(|it| it.open_ports.clone()).unwrap_or_default();
+        let last_listening_ports: BTreeSet<u16> = status.listening_ports().collect();
+        let newest_exec = status.exec_started_at.map(|at| (at, now));
         let Some(known) = self.tasks.get_mut(&task) else {
             let crash = Crash::from_status(&status, ran, since, None);
-            let first =
-                ObservedTask { status, since, running_since, health_since: now, crash, last_open_ports };
+            let first = ObservedTask {
+                status,
+                since,
+                running_since,
+                health_since: now,
+                crash,
+                last_open_ports,
+                last_listening_ports,
+                newest_exec,
+                exec_ended_at: Timestamp::ZERO,
+            };
             self.tasks.insert(task, first);
             return StatusChange::Advanced;
         };
@@ -145,6 +171,14 @@ impl TaskObservations {
         }
         if !last_open_ports.is_empty() {
             known.last_open_ports = last_open_ports;
+        }
+        if !last_listening_ports.is_empty() {
+            known.last_listening_ports = last_listening_ports;
+        }
+        if status.exec_started_at > known.status.exec_started_at {
+            known.newest_exec = newest_exec;
+        } else if status.exec_started_at < known.status.exec_started_at {
+            known.exec_ended_at = now;
         }
         known.status = status;
         if !advanced {

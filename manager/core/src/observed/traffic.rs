@@ -87,7 +87,10 @@ impl Traffic {
             );
             if has_route(service, &host, &path) {
                 let errors = self.errors.entry(service.id).or_default().entry((host.clone(), path.clone()));
-                if errors.or_default().record(revision, &requests, now) || requests.unanswered > 0 {
+                if errors.or_default().record(revision, &requests, now)
+                    || requests.unanswered > 0
+                    || requests.server_errors() > requests.response_count() / 2
+                {
                     self.last_failure_at.insert(service.id, now);
                 }
             }

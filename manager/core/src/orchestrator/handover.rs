@@ -79,7 +79,7 @@ fn replaceable_old_task<'s, 'a>(slot: &'s Slot<'a>, target: &TargetSpec<'_>) -> 
     let outdated = slot
         .live_tasks()
         .filter(|it| it.may_be_running() && !it.must_leave_node() && !target.is_current(it.revision));
-    let newest = outdated.max_by_key(|it| (it.is_running(), it.age_sort_key()));
+    let newest = outdated.max_by_key(|it| it.keep_sort_key());
     newest.filter(|_| !target.service.spec.mode.is_job())
 }
 

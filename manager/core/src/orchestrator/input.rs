@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use swarm_model::{NodeId, Service, Task, TaskStatus, Timestamp};
 
 use crate::observed::Crash;
+use crate::observed::releases::ReleaseTrial;
 use crate::observed::responses::VersionResponses;
 use crate::observed::traffic::CanarySample;
 
@@ -31,6 +32,8 @@ pub struct ServiceInput<'a> {
     /// The request statistics of the current canary step. `None` until the new version has received a request.
     pub canary_sample: Option<CanarySample>,
     pub responses: Option<VersionResponses>,
+    /// `None` unless the service is being updated and a route leads to it.
+    pub trial: Option<&'a ReleaseTrial>,
 }
 
 /// The nodes that may have a task of a global service, by node number, which is also the slot number.
@@ -66,6 +69,8 @@ pub struct UnmetDependency {
 #[derive(Debug, Clone, Copy)]
 pub struct TaskInput<'a> {
     pub task: &'a Task,
+    /// Whether the task is ejected or unhealthy, or its version fails requests. Such a task is removed first.
+    pub is_bad: bool,
     /// `None` until the agent has reported the task.
     pub observed: Option<ObservedStatus<'a>>,
     pub node: NodeCondition,

@@ -5,6 +5,7 @@ use std::time::Duration;
 use swarm_model::{Lifecycle, NodeId, TaskId, Timestamp, UpdateStatus};
 
 use super::{DependencyWaits, ServiceInput, ServicePlan, StatusReason, TaskAction, UnmetDependency};
+use crate::observed::releases::ReleaseTrial;
 use crate::observed::responses::VersionResponses;
 use crate::observed::traffic::CanarySample;
 
@@ -17,6 +18,7 @@ pub(super) struct PlanBuilder<'i> {
     pub dependency_waits: DependencyWaits,
     pub canary_sample: Option<CanarySample>,
     pub responses: Option<VersionResponses>,
+    pub trial: Option<&'i ReleaseTrial>,
     /// Whether any revision of the service is a sidecar.
     pub is_sidecar: bool,
     pub leader_since: Timestamp,
@@ -26,7 +28,7 @@ pub(super) struct PlanBuilder<'i> {
 }
 
 impl<'i> PlanBuilder<'i> {
-    pub fn new(input: &ServiceInput<'_>, now: Timestamp, new_task_id: &'i mut dyn FnMut() -> TaskId) -> Self {
+    pub fn new(input: &ServiceInput<'i>, now: Timestamp, new_task_id: &'i mut dyn FnMut() -> TaskId) -> Self {
         let (mut dependency_waits, leader_since) = (input.dependency_waits.clone(), input.leader_since);
         if input.service.lifecycle() == Lifecycle::Held {
             let reason = "the container was created, and `docker start` has not started it".to_owned();
@@ -40,6 +42,7 @@ impl<'i> PlanBuilder<'i> {
             dependency_waits,
             canary_sample: input.canary_sample,
             responses: input.responses,
+            trial: input.trial,
             is_sidecar,
             leader_since,
             plan,

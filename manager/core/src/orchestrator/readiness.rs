@@ -17,12 +17,14 @@ use super::target_spec::{TargetSpec, UpdatePhase};
 /// has stopped, so clients wait meanwhile.
 const PORT_REOPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Whether the task's health check limits its start-up time, so that the default deadline does not apply.
-pub(super) fn has_health_check_deadline(task: &SlotTask<'_>, target: &TargetSpec<'_>) -> bool {
+/// Whether the agent limits the task's start-up time, so that the update's deadline does not apply.
+pub(super) fn has_agent_deadline(task: &SlotTask<'_>, target: &TargetSpec<'_>) -> bool {
     let is_limited = task
         .observed
         .is_some_and(|it| !it.status.awaits_ports() && it.status.health != Some(HealthState::Unhealthy));
-    task.awaits_readiness() && is_limited && target.service.spec.readiness.timeout.is_none()
+    let awaits_expected = task.observed.is_some_and(|it| it.status.awaits_expected_ports());
+    task.awaits_readiness()
+        && (awaits_expected || is_limited && target.service.spec.readiness.timeout.is_none())
 }
 
 /// Whether the update pauses instead of rolling back when this slot misses its deadline. The old task is gone, and the
@@ -54,7 +56,8 @@ pub(super) fn restart_old_version(
     // The update itself has stopped a task of the slot, e.g. because the new task needed its resources.
     let was_replaced =
         slot.tasks[index..].iter().any(|it| it.is_superseded() && !target.is_current(it.revision));
-    if was_replaced || !new.observed?.status.awaits_ports() {
+    let status = new.observed?.status;
+    if was_replaced || !(status.awaits_ports() || status.awaits_expected_ports()) {
         return None;
     }
     let revision = old.revision;

@@ -25,6 +25,7 @@ const MAX_DEPENDENCY_WAIT: Duration = Duration::from_secs(5 * 60);
 pub(super) fn reconcile_slots(
     slots: &mut [Slot<'_>],
     target: &TargetSpec<'_>,
+    standby: Option<TaskId>,
     builder: &mut PlanBuilder<'_>,
 ) -> Vec<usize> {
     let mut leaving = Vec::new();
@@ -43,7 +44,7 @@ pub(super) fn reconcile_slots(
                 StatusReason::DataOnLostNode { slot }
             });
         }
-        match reconcile_slot(slot, target, &mut allowed_stops, builder) {
+        match reconcile_slot(slot, target, standby, &mut allowed_stops, builder) {
             SlotDecision::Stays => {}
             SlotDecision::MustLeave => leaving.push(at),
         }
@@ -60,6 +61,7 @@ enum SlotDecision {
 fn reconcile_slot(
     slot: &mut Slot<'_>,
     target: &TargetSpec<'_>,
+    standby: Option<TaskId>,
     allowed_stops: &mut usize,
     builder: &mut PlanBuilder<'_>,
 ) -> SlotDecision {
@@ -74,7 +76,7 @@ fn reconcile_slot(
         };
         slot.stop_where(builder, |task| {
             task.id != id
-                && Some(task.id) != restarted
+                && ![restarted, standby].contains(&Some(task.id))
                 && (runs || !task.may_be_running() || has_its_data(task) && Some(task.id) != kept)
         });
         update::stop_old_task_for_capacity(slot, target, allowed_stops, builder);

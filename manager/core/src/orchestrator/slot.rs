@@ -52,6 +52,11 @@ impl<'a> Slot<'a> {
         self.live_tasks().any(SlotTask::is_running)
     }
 
+    /// Whether the slot runs, but only bad tasks.
+    pub fn is_bad(&self) -> bool {
+        self.has_running_task() && self.live_tasks().all(|it| it.is_bad || !it.is_running())
+    }
+
     /// Whether an unstopped task is on a node that has not reported to this leader. The slot is then not reconciled.
     pub fn has_unknown_node(&self) -> bool {
         self.live_tasks().any(|task| task.node_condition == NodeCondition::Unknown)
@@ -125,7 +130,7 @@ impl<'a> Slot<'a> {
     /// Returns the unstopped task that has an outdated spec and may stay on its node until an update replaces it.
     pub fn outdated_task(&self, target: &TargetSpec<'_>) -> Option<&SlotTask<'a>> {
         let other = |task: &&SlotTask<'_>| !task.must_leave_node() && !target.is_current(task.revision);
-        self.live_tasks().filter(other).max_by_key(|task| (task.is_running(), task.age_sort_key()))
+        self.live_tasks().filter(other).max_by_key(|task| task.keep_sort_key())
     }
 
     /// Returns the index of the task that decides whether a slot without an up-to-date task is restarted: the newest
@@ -153,7 +158,7 @@ impl<'a> Slot<'a> {
     /// a lost node is the second choice.
     pub fn serving_task(&self, target: &TargetSpec<'_>) -> Option<TaskId> {
         let serving = self.live_tasks().filter(|task| task.may_be_running() && task.may_overlap(target));
-        serving.max_by_key(|task| (task.is_running(), task.age_sort_key())).map(|task| task.id)
+        serving.max_by_key(|task| task.keep_sort_key()).map(|task| task.id)
     }
 
     /// Returns the revision for the replacement of a task of revision `ended`. During an update, only the update moves
@@ -242,6 +247,7 @@ impl<'a> Slot<'a> {
             capacity: SpareCapacity::Enough,
             primary_state: if builder.is_sidecar { PrimaryState::Starting } else { PrimaryState::NotSidecar },
             is_node_bound: false,
+            is_bad: false,
             observed: None,
             outcome: None,
         });

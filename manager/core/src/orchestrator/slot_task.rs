@@ -38,6 +38,8 @@ pub(super) struct SlotTask<'a> {
     pub primary_state: PrimaryState,
     /// Whether the task cannot change nodes, because it is global or a sidecar beside its primary task.
     pub is_node_bound: bool,
+    /// See [`TaskInput::is_bad`].
+    pub is_bad: bool,
     pub observed: Option<ObservedStatus<'a>>,
     pub outcome: Option<Cow<'a, Outcome>>,
 }
@@ -64,6 +66,7 @@ impl<'a> SlotTask<'a> {
             is_node_bound: service.spec.mode.is_global()
                 || !matches!(input.primary_state, PrimaryState::NotSidecar | PrimaryState::Gone),
             observed: input.observed,
+            is_bad: input.is_bad,
             outcome: task.outcome.as_ref().map(Cow::Borrowed),
         }
     }
@@ -96,6 +99,11 @@ impl<'a> SlotTask<'a> {
 
     pub fn is_running(&self) -> bool {
         self.running_since().is_some()
+    }
+
+    /// Of several tasks that could serve until a replacement runs, the one with the highest key stays.
+    pub fn keep_sort_key(&self) -> impl Ord + use<> {
+        (self.is_running(), !self.is_bad, self.age_sort_key())
     }
 
     /// Whether the task has ever run, or may have run on a lost node.

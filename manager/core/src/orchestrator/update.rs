@@ -198,6 +198,7 @@ fn paused_status(
     UpdateStatus {
         state: UpdateState::Paused,
         failed_revision: progress.failed_revision.or(status.failed_revision),
+        second_try: progress.second_try.or(status.second_try),
         message: legacy_text::update_paused_message(failure, &target.service.spec.name),
         ..status.clone()
     }
@@ -221,6 +222,7 @@ fn rollback_transition(
     }
     let status = UpdateStatus {
         at_once: status.at_once,
+        second_try: progress.second_try,
         failed_revision: progress.failed_revision.or(status.failed_revision),
         canary: status.canary,
         ..UpdateStatus::new(
@@ -242,8 +244,8 @@ fn rollback_paused_status(progress: &UpdateProgress, status: &UpdateStatus) -> U
     }
 }
 
-/// Starts updating as many waiting slots as the policy allows, first those without a running task. A rollback restores
-/// all of those at once, because that causes no further downtime.
+/// Starts updating as many waiting slots as the policy allows, first those without a running task, then bad ones. A
+/// rollback restores all of the former at once, because that causes no further downtime.
 pub(super) fn advance_update(
     target: &TargetSpec<'_>,
     slots: &mut [Slot<'_>],
@@ -274,7 +276,9 @@ pub(super) fn advance_update(
     let mut next = progress.waiting_slots.clone();
     next.retain(|index| !slots[*index].awaits_node());
     next.retain(|index| has_capacity(&slots[*index], target, builder));
-    next.sort_by_key(|index| (slots[*index].has_running_task(), slots[*index].number));
+    next.sort_by_key(|index| {
+        (slots[*index].has_running_task(), !slots[*index].is_bad(), slots[*index].number)
+    });
     let idle = match target.phase() {
         UpdatePhase::RollingBack => next.partition_point(|index| !slots[*index].has_running_task()),
         UpdatePhase::Idle

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use swarm_model::{Availability, Node, NodeId, Resources, Service, Timestamp};
 
+use super::quorum::QuorumRisks;
 use super::shortfalls::describe;
 use super::sizing::{Sizing, compose_lines};
 use crate::placement::{ShortfallCause, TrialPlacement};
@@ -62,12 +63,18 @@ pub struct NodeCapacity {
     pub can_lose: bool,
     /// Whether the node could be removed with a margin, and no task or data depends on it.
     pub can_spare: bool,
+    /// Set only in a report on one node.
+    pub quorum_risks: QuorumRisks,
 }
 
 impl CapacityReport {
     pub(crate) fn for_node(view: &LeaderView<'_>, node: &Node, now: Timestamp) -> Self {
         let trial = TrialPlacement::new(view.store.whole(), view.observed, view.plan_state, now);
-        Self { nodes: vec![node_capacity(view, &trial, node, now)], ..Self::default() }
+        let quorum_risks = QuorumRisks::without_node(view, node.id);
+        Self {
+            nodes: vec![NodeCapacity { quorum_risks, ..node_capacity(view, &trial, node, now) }],
+            ..Self::default()
+        }
     }
 
     pub(crate) fn new(view: &LeaderView<'_>, mut services: Vec<&Service>, now: Timestamp) -> Self {
@@ -159,6 +166,7 @@ fn node_capacity(
             .filter_map(|it| Some(view.store.service(it.service)?.spec.name.clone()))
             .collect(),
         can_lose,
+        quorum_risks: QuorumRisks::default(),
         can_spare: can_lose
             && unplaced.is_empty()
             && with_data.is_empty()

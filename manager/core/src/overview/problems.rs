@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use swarm_model::{Availability, Lifecycle, NodeId, ObjectKind, ServiceId, Timestamp};
 
 use super::recent_changes::RecentChanges;
+use super::releases::Release;
 use super::service::{ServiceDiagnosis, SlotProblem};
 use super::slot::{SlotCause, SlotFinding};
 use super::slot_causes::MAX_REMEDIES;
@@ -203,6 +204,13 @@ impl ProblemSet {
         own.iter().for_each(|it| merge_remedies(&mut remedies, it.remedies(service, summary.running)));
         let sentences =
             own.iter().take(MAX_CAUSE_SENTENCES).map(|slot_problem| slot_problem.describe_cause(service));
+        let keeps_crashing = own.iter().any(|it| {
+            it.finding.is_repeated
+                && matches!(it.finding.cause, SlotCause::Failed(_) | SlotCause::OutOfMemory { .. })
+        });
+        let release = Release::before_crashes(service, since).filter(|_| keeps_crashing);
+        let sentences =
+            sentences.chain(release.map(|it| format!("this began after {}", it.describe(changes.store))));
         self.by_service.insert(summary.name.clone(), self.list.len());
         self.list.push(Problem {
             id: Problem::id_for_service(&summary.id),

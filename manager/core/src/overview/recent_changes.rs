@@ -18,7 +18,7 @@ const SCHEDULED_RUN: &str = "started a scheduled run";
 
 /// The audit trail's changes by object. The index is built lazily, as it is needed only if there is a problem.
 pub(super) struct RecentChanges<'a> {
-    store: &'a Store,
+    pub store: &'a Store,
     by_object: OnceCell<ChangesByObject<'a>>,
 }
 

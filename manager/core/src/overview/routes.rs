@@ -1,10 +1,11 @@
 //! Routes whose requests the proxy itself mostly fails, or that get no response. The application's own 5xx responses
-//! are only a notice.
+//! are only a notice, unless a release caused them.
 
 use std::time::Duration;
 
 use swarm_model::{Service, Timestamp};
 
+use super::releases::failing_release;
 use super::view::{Problem, Remedy, Subject};
 use crate::views::LeaderView;
 
@@ -17,9 +18,11 @@ pub(super) fn route_problems<'a>(
     now: Timestamp,
 ) -> impl Iterator<Item = Problem> + 'a {
     let services = view.observed.traffic.services_with_errors(now).filter_map(|id| view.store.service(id));
+    let fronts = view.observed.traffic.responses.keys().filter_map(|id| view.store.service(*id));
     services
         .filter(|service| !service.lifecycle().is_off() && !service.lifecycle().awaits_data())
         .filter_map(move |service| route_problem(view, service, now))
+        .chain(fronts.filter_map(move |front| failing_release(view, front, now)))
 }
 
 fn route_problem(view: &LeaderView<'_>, service: &Service, now: Timestamp) -> Option<Problem> {
@@ -89,16 +92,18 @@ pub(super) fn error_notices<'a>(
         })?;
         let (name, (failed, attempts)) = (&service.spec.name, responses.total.counts());
         let cause = format!("{failed} of the last {attempts} requests through its routes got a server error");
-        route_problem(view, service, now).is_none().then(|| Problem {
-            is_warning: true,
-            remedies: vec![Remedy::on_any_host(format!("swarmctl service logs --tail 50 {name}"))],
-            ..Problem::new(
-                format!("errors {id}"),
-                Subject::service(*id, name),
-                "most requests fail",
-                streak.since,
-                cause,
-            )
-        })
+        route_problem(view, service, now).or_else(|| failing_release(view, service, now)).is_none().then(
+            || Problem {
+                is_warning: true,
+                remedies: vec![Remedy::on_any_host(format!("swarmctl service logs --tail 50 {name}"))],
+                ..Problem::new(
+                    format!("errors {id}"),
+                    Subject::service(*id, name),
+                    "most requests fail",
+                    streak.since,
+                    cause,
+                )
+            },
+        )
     })
 }

@@ -389,6 +389,7 @@ fn describe_progress(
         0 => {}
         waiting => parts.push(format!("{waiting} waiting for a node")),
     }
+    parts.extend(super::releases::describe_trial(view, service));
     let runs = tasks().filter_map(|task| view.observed.tasks.get(task.id)?.running_since);
     let last = runs.max().map(|last| last.since(update.started_at));
     let reached = done + counts.monitored;

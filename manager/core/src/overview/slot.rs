@@ -9,6 +9,7 @@ use swarm_model::{
     Timestamp, UpdateState,
 };
 
+use super::releases::Release;
 use super::view::SlotState;
 use crate::orchestrator::{StatusReason, crash_reason, is_equivalent};
 use crate::scheduler::reason::BlockReason;
@@ -222,21 +223,26 @@ impl<'a> SlotAssessor<'a> {
     fn crash_loop_finding(&mut self, task: &Task) -> Option<SlotFinding> {
         let finding = self.last_crash(task).filter(|finding| finding.is_repeated)?;
         let observed = self.view.observed.tasks.get(task.id)?;
-        self.apply_probation(finding, observed.since, observed.crash?.run_time.unwrap_or_default())
+        let crash = observed.crash?;
+        let mean_run_time = crash.at.since(crash.first_failure_at) / (crash.restarts.short_runs - 1);
+        self.apply_probation(finding, observed.since, crash.run_time.unwrap_or(mean_run_time))
     }
 
     /// Keeps reporting repeated failures for [`MIN_STABLE_TIME`] after the restart at `since`. The slot then counts as
-    /// recovering until its task has run twice as long as `ran`, its run time before the failure.
+    /// recovering until its task has run twice as long as `ran`, its run time before the failure. If the failures
+    /// began with a release, they are reported for all of that time.
     fn apply_probation(
         &mut self,
         finding: SlotFinding,
         since: Timestamp,
         ran: Duration,
     ) -> Option<SlotFinding> {
-        if !self.is_due(since + MIN_STABLE_TIME) {
+        let recovery = ran.saturating_mul(2).min(HEALTHY_RUN_TIME);
+        let follows_release = Release::before_crashes(self.service, finding.since).is_some();
+        if !self.is_due(since + MIN_STABLE_TIME) || follows_release && !self.is_due(since + recovery) {
             return Some(SlotFinding { is_recently_restarted: true, ..finding });
         }
-        if !self.is_due(since + ran.saturating_mul(2).min(HEALTHY_RUN_TIME)) {
+        if !self.is_due(since + recovery) {
             self.recovering_failure = Some(finding);
         }
         None

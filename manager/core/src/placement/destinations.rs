@@ -409,7 +409,8 @@ impl<'a> MovePlanner<'a> {
         self.node_with_most_space(&volumes, &needs, others, &mut BTreeMap::new(), true)
     }
 
-    /// Returns the node with the most free disk space among the `nodes` that can accept the volumes.
+    /// Returns the node with the most free disk space among the `nodes` that can accept the volumes. Nodes without another
+    /// member of the same database come first.
     fn node_with_most_space(
         &self,
         volumes: &BTreeSet<String>,
@@ -418,18 +419,23 @@ impl<'a> MovePlanner<'a> {
         loads: &mut BTreeMap<NodeId, NodeLoad>,
         force: bool,
     ) -> Result<NodeId, String> {
-        let (mut best, mut reasons) = (None, Vec::new());
+        let (mut best, mut reasons, members) = (None, Vec::new(), self.member_nodes(volumes));
         for node in nodes {
             let load = loads.entry(node.id).or_insert_with(|| self.current_load(node.id));
             match self.check_destination(volumes, needs, node, load, force) {
                 Ok(()) => {
                     let free = self.volumes.free_bytes(node.id).unwrap_or_default();
-                    best = best.max(Some((free.saturating_sub(load.disk_bytes), node.id)));
+                    let member_count = members.iter().filter(|it| **it == node.id).count();
+                    best = best.max(Some((
+                        std::cmp::Reverse(member_count),
+                        free.saturating_sub(load.disk_bytes),
+                        node.id,
+                    )));
                 }
                 Err(reason) => reasons.push(reason),
             }
         }
-        let Some((_, to)) = best else {
+        let Some((.., to)) = best else {
             let more = reasons.len().saturating_sub(MAX_LISTED_REASONS);
             reasons.truncate(MAX_LISTED_REASONS);
             let more = if more > 0 { format!("; and {more} more nodes") } else { String::new() };
@@ -440,6 +446,17 @@ impl<'a> MovePlanner<'a> {
             });
         };
         Ok(to)
+    }
+
+    /// Returns the node that has, or is about to get, the data of each fellow member of the volumes' services.
+    fn member_nodes(&self, volumes: &BTreeSet<String>) -> Vec<NodeId> {
+        let members =
+            self.affected_services(volumes).into_iter().flat_map(|it| self.store.fellow_members(it));
+        let node_of = |member: &Service| {
+            let moving = self.store.single_node_volumes(&member.spec).find_map(|it| it.moving.as_ref());
+            moving.map(|it| it.to).or_else(|| self.store.data_node(member, member.revision, 1))
+        };
+        members.filter_map(node_of).collect()
     }
 
     /// Lists the replicas that cannot leave the node, because their data is not in a movable volume.

@@ -529,6 +529,8 @@ pub(crate) struct NewTask {
     pub restarts: u32,
     #[serde(default, skip_serializing_if = "std::collections::BTreeSet::is_empty")]
     pub inherited_ports: std::collections::BTreeSet<u16>,
+    #[serde(default, skip_serializing_if = "std::collections::BTreeSet::is_empty")]
+    pub expected_ports: std::collections::BTreeSet<u16>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -342,7 +342,8 @@ structs! {
     UpdateStatus {
         state, started_at, completed_at, message, from_revision, to_revision, #[since(6, "image build --deploy")] at_once,
         #[since(13, "--canary")] canary,
-        #[since(15, "")] failed_revision
+        #[since(15, "")] failed_revision,
+        #[since(16, "")] second_try
     }
     DataOwner { node, epoch }
 }
@@ -392,6 +393,7 @@ enums! {
     SessionAffinity { None, ClientIp }
     FailureAction { Pause, Continue, Rollback }
     UpdateOrder { StopFirst, StartFirst }
+    SecondTry { Allowed, Started }
     UpdateState { Updating, Paused, Completed, RollbackStarted, RollbackPaused, RollbackCompleted }
     OnNodeLoss { Replace, Wait, #[since(4, "--on-node-loss fence")] Fence, #[since(7, "--on-node-loss warm")] Warm }
 }
@@ -406,12 +408,14 @@ structs! {
         #[since(8, "overlay network addresses")] networks,
         #[since(10, "--network service:NAME")] network_of,
         #[since(14, "the ports of a task's predecessor")] inherited_ports,
+        #[since(16, "")] expected_ports,
         #[since(14, "a host-mode port without a published port")] host_ports,
         #[since(14, "the host name of a slot")] hostname
     }
     NewTask {
         id, service, slot, revision, desired, place, not_before, restarts,
-        #[since(14, "the ports of a task's predecessor")] inherited_ports
+        #[since(14, "the ports of a task's predecessor")] inherited_ports,
+        #[since(16, "")] expected_ports
     }
     Outcome {
         state, exit_code, oom_killed, reason, at, ran_since,
@@ -604,7 +608,7 @@ structs! {
     PathRecord { storage, real_path }
     StackChange { action, kind, name, fields, tasks }
     FieldChange { field, before, after }
-    StackStatus { state, since, keep_failed, message }
+    StackStatus { state, since, keep_failed, message, #[since(16, "")] second_try }
     StackDeployment {
         #[since(13, "a name that Docker Swarm does not accept", needs_newer_name_rule)] stack,
         base, revision, status, parts, #[since(14, "--preview")] preview

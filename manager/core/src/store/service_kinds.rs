@@ -43,6 +43,17 @@ impl Store {
         (!spec.ports.is_empty() || self.is_proxied(spec)) && !self.is_declared_one_shot(spec)
     }
 
+    /// Whether other tasks may connect to ports that the service does not declare. Sidecars share their listeners with
+    /// their primary task, so neither can wait for them.
+    pub(crate) fn has_undeclared_ports(&self, service: &Service) -> bool {
+        let spec = &service.spec;
+        spec.checks_ports()
+            && !spec.task.container.networks.is_empty()
+            && spec.primary_service().is_none()
+            && self.sidecars_of(&spec.name).next().is_none()
+            && self.kind_of(service) == ServiceKind::Server
+    }
+
     /// Whether a task has shown that the service is one-shot. The restart condition is not enough, because many servers
     /// in Compose files have none.
     pub(crate) fn has_run_to_completion(&self, service: &Service) -> bool {

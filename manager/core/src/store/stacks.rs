@@ -26,6 +26,22 @@ impl Store {
         self.tables.stacks.values()
     }
 
+    pub fn stack_of_service(&self, service: &Service) -> Option<&Arc<Stack>> {
+        self.stack(stack_of(&service.spec.labels)?)
+    }
+
+    /// Returns the existing services of the stack's current revision.
+    pub fn services_of_stack<'a>(&'a self, stack: &'a Stack) -> impl Iterator<Item = &'a Service> + Clone {
+        let names = stack.current_revision().into_iter().flat_map(|revision| revision.services.keys());
+        names.filter_map(|name| self.service_by_name(name)).map(|it| &**it)
+    }
+
+    /// Returns the service and the other services of its stack.
+    pub fn with_siblings<'a>(&'a self, service: &'a Service) -> impl Iterator<Item = &'a Service> + Clone {
+        let all = self.stack_of_service(service).into_iter().flat_map(|it| self.services_of_stack(it));
+        all.filter(|it| it.id != service.id).chain([service])
+    }
+
     /// Returns the versions of a secret or config that a stack may roll back to.
     pub fn versions_in_stacks<'a>(&'a self, file: &'a FileObject) -> impl Iterator<Item = u64> {
         let revisions = self.stacks().filter(|stack| stack.current_revision().is_some());

@@ -178,6 +178,7 @@ fn new_task(id: TaskId, service: ServiceId) -> NewTask {
         not_before: None,
         restarts: 0,
         inherited_ports: [].into(),
+        expected_ports: [].into(),
     }
 }
 

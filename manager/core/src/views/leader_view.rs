@@ -110,10 +110,19 @@ impl LeaderView<'_> {
     }
 
     pub fn service(&self, service: &Arc<Service>) -> ServiceView {
+        let standby = self
+            .observed
+            .releases
+            .standby_tasks(service.id)
+            .filter(|it| self.observed.serving.is_running(*it));
         ServiceView {
             service: service.clone(),
             lifecycle: self.lifecycle(service),
-            running_tasks: self.observed.serving.running_count(service.id),
+            running_tasks: self
+                .observed
+                .serving
+                .running_count(service.id)
+                .saturating_sub(standby.map(|_| 1).sum()),
             desired: self.plan_state.desired_slots(service, self.store, self.observed),
             completed_slots: service.spec.mode.is_job().then(|| self.completed_slot_count(service)),
             status_reasons: self.plan_state.status_reasons(service.id).to_vec(),
@@ -272,8 +281,14 @@ impl LeaderView<'_> {
         let newest = observed.unwrap_or_else(|| TaskStatus::new(TaskState::Assigned, task.created_at));
         let about_data = || self.move_message(task).or_else(|| self.failover_message(task));
         let ejection = || self.observed.ejections.evidence(task).next().map(|it| format!("ejected: {it}"));
+        let idle = || {
+            let is_idle = task.is_live() && self.observed.releases.is_idle(task);
+            is_idle.then(|| "gets no traffic while the release is judged by its requests".to_owned())
+        };
         let held = held.map(|reason| reason.to_string());
-        match held.or_else(|| about_data().or_else(ejection).filter(|_| newest.message.is_empty())) {
+        match held
+            .or_else(|| about_data().or_else(ejection).or_else(idle).filter(|_| newest.message.is_empty()))
+        {
             Some(message) => TaskStatus { message, ..newest },
             None => newest,
         }

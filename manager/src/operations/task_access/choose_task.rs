@@ -138,6 +138,7 @@ mod tests {
             networks: [].into(),
             network_of: None,
             inherited_ports: [].into(),
+            expected_ports: [].into(),
             host_ports: Vec::new(),
             hostname: None,
         };

@@ -123,6 +123,7 @@ async fn tasks_with_files(
 
 pub async fn top(client: &Client, project: &ProjectArgs, services: &[String]) -> Result<()> {
     let mut tasks = DeployedServices::find_in_cluster(client, project, services).await?.tasks();
+    v1::Task::remove_standbys(&mut tasks);
     tasks.retain(|it| it.has_container() && !it.container_restarts().is_waiting);
     tasks.sort_by(|one, other| (&one.service_name, one.slot).cmp(&(&other.service_name, other.slot)));
     let ids: Vec<String> = tasks.iter().map(|task| task.id.clone()).collect();

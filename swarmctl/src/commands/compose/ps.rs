@@ -53,6 +53,9 @@ pub async fn run(client: &Client, project: &ProjectArgs, mut args: ComposePsArgs
         return Ok(());
     }
     let mut tasks = deployed.tasks();
+    if args.ps.list.quiet {
+        v1::Task::remove_standbys(&mut tasks);
+    }
     if !args.status.is_empty() || !args.orphans {
         tasks = containers.iter().filter_map(|it| it.task).cloned().collect();
         args.ps.all = true;

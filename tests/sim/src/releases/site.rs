@@ -39,18 +39,7 @@ pub struct TestSite {
 
 impl TestSite {
     pub fn new(command: DeployCommand) -> Self {
-        let scenario = Scenario {
-            managers: 1,
-            workers: 2,
-            max_drift_ppm: 0,
-            slow_syncs: 0,
-            loss: 0,
-            spikes: 0,
-            network_failures: 0,
-            node_loss: None,
-            wrong_clocks: false,
-            ..Scenario::new(1)
-        };
+        let scenario = Scenario::without_faults(1, 3);
         let mut world = World::with_scenario(1, scenario, None, false);
         world.form_cluster();
         Self { world, command, failures: 0 }

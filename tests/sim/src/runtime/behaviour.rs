@@ -34,6 +34,11 @@ pub enum Behaviour {
         ports: u8,
         has_check: bool,
     },
+    /// Listens on `port`, and exits with an error after a while.
+    Crashes {
+        port: u16,
+        after: Duration,
+    },
     ListensOnLoopback,
     /// Closes its listeners after two seconds.
     StopsListening,
@@ -45,6 +50,15 @@ pub enum Behaviour {
 }
 
 impl Behaviour {
+    /// Returns the exit code and run time of a container that exits by itself.
+    pub fn exit(self) -> Option<(i32, Duration)> {
+        match self {
+            Self::Exits { code, after } | Self::ExitsUnready { code, after } => Some((code, after)),
+            Self::Crashes { after, .. } => Some((1, after)),
+            _ => None,
+        }
+    }
+
     pub fn arguments(self) -> Vec<String> {
         let words = match self {
             Self::Serves => return Vec::new(),
@@ -56,6 +70,7 @@ impl Behaviour {
             Self::WarmsUp { after } => format!("warms-up {}", after.as_millis()),
             Self::Listens { port, after } => format!("listens {port} {}", after.as_millis()),
             Self::Opens { ports, has_check } => format!("opens {ports} {has_check}"),
+            Self::Crashes { port, after } => format!("crashes {port} {}", after.as_millis()),
             Self::StopsListening => "stops-listening".to_owned(),
             Self::ListensOnLoopback => "loopback".to_owned(),
             Self::ExitsUnready { code, after } => format!("exit-unready {code} {}", after.as_millis()),
@@ -76,6 +91,9 @@ impl Behaviour {
             }
             ["opens", ports, has_check] => {
                 Self::Opens { ports: ports.parse().unwrap_or(0), has_check: has_check == "true" }
+            }
+            ["crashes", port, after] => {
+                Self::Crashes { port: port.parse().unwrap_or(1), after: millis(after) }
             }
             ["stops-listening"] => Self::StopsListening,
             ["loopback"] => Self::ListensOnLoopback,

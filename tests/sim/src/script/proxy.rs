@@ -27,6 +27,7 @@ pub struct Clients {
     /// The revision that fails all its requests, and the one that responds to none.
     pub broken_revision: Option<u64>,
     pub hung_revision: Option<u64>,
+    pub fails_with_503: bool,
     /// Whether retries hide the failures from the clients.
     pub retries: bool,
     /// Whether each request comes with ten streams that stay open.
@@ -116,6 +117,7 @@ impl Clients {
         }
 
         response.responses[if fails { 4 } else { 1 }] = 1;
+        response.unavailable = u64::from(fails && self.fails_with_503);
         response.latency[if self.slow_revision == Some(revision) { SLOW_BUCKET } else { 0 }] = 1;
         response
     }

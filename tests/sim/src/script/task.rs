@@ -96,6 +96,7 @@ pub fn removed_status(at: Timestamp) -> TaskStatus {
         is_unstartable: false,
         ports: None,
         failing_check: None,
+        exec_started_at: None,
         is_paused: false,
         settings_version: 0,
         restarts: None,

@@ -141,6 +141,12 @@ impl<'a> Draw<'a> {
         let (mut web, mut db) = (self.site_spec("web"), self.site_spec("db"));
         db.task.container.mounts =
             volumes.iter().map(|name| volume_mount(name, &format!("/{name}"))).collect();
+        if let Some((port, millis)) =
+            self.with(Feature::Listeners, |it| (it.pick([5_432, 5_433]), it.pick([0, 1_500])))
+        {
+            db.task.container.args =
+                Behaviour::Listens { port, after: Duration::from_millis(millis) }.arguments();
+        }
         self.vary_web_service(&mut web);
         let mut spec = stack(self.site, &[&web, &db]);
         let schedule =

@@ -55,6 +55,7 @@ fn expected_table(world: &mut TestWorld, name: &str) -> NetworkTable {
             affinity: swarm_model::SessionAffinity::None,
             replica_address: None,
             avoided_ports: [].into(),
+            held_ports: [].into(),
             extra_addresses: [].into(),
         };
         (service.id, row)

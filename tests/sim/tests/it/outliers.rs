@@ -58,7 +58,7 @@ fn backend_counts(world: &TestWorld) -> [usize; 5] {
 }
 
 #[test]
-fn an_ejection_is_a_notice_and_affects_only_its_port_and_a_third_of_the_tasks() {
+fn an_ejection_is_a_notice_and_affects_only_its_port_and_a_minority_of_the_tasks() {
     let (mut world, tasks) = serving(&web(3), 3);
     let mut clients =
         Clients { ejected: tasks.iter().filter_map(|it| it.address).collect(), ..Clients::default() };
@@ -177,7 +177,7 @@ fn a_release_that_fails_its_requests_fails_by_its_failure_action() {
         (3, FailureAction::Rollback, UpdateState::RollbackCompleted, "1 1 1"),
         (1, FailureAction::Rollback, UpdateState::RollbackCompleted, "1"),
         (3, FailureAction::Pause, UpdateState::Paused, "1 1 2"),
-        (1, FailureAction::Pause, UpdateState::Paused, "2"),
+        (1, FailureAction::Pause, UpdateState::Paused, "1 2"),
         (3, FailureAction::Continue, UpdateState::Completed, "2 2 2"),
     ] {
         for kind in 0..3 {
@@ -314,4 +314,23 @@ fn failed_requests_do_not_roll_back_another_service_that_may_be_migrating_its_da
     bad_release(0).run_for(&mut world, 30);
     stacks::wait_for(&mut world, StackState::Failed);
     assert_eq!(["shop_web", "shop_db"].map(|name| running_tags(&mut world, name)), ["1 1", "2"]);
+}
+
+#[test]
+fn a_scale_down_and_an_update_remove_the_ejected_replicas_first() {
+    let mut spec = web(5);
+    spec.update.delay = Duration::from_secs(3);
+    for next in [specs::with_replicas(&spec, 3), specs::with_image(&spec, "2")] {
+        let (mut world, tasks) = serving(&spec, 1);
+        let (bad, good): (Vec<_>, Vec<_>) = tasks.iter().partition(|it| [2, 3].contains(&it.slot));
+        let mut clients =
+            Clients { ejected: bad.iter().filter_map(|it| it.address).collect(), ..Clients::default() };
+        clients.run_for(&mut world, 3);
+        assert_eq!(backend_counts(&world), [5, 3, 5, 3, 5]);
+        world.update(next);
+        clients.run_until(&mut world, "both are gone", |world| {
+            bad.iter().all(|it| !world.running_ids("web").contains(&it.id))
+        });
+        assert!(good.iter().all(|it| world.running_ids("web").contains(&it.id)));
+    }
 }

@@ -64,6 +64,7 @@ fn overlay(network: u32) -> anyhow::Result<Overlay> {
         endpoints: tasks().collect(),
         services: [(address(network, 2), tasks().map(|(address, _)| address).collect())].into(),
         avoided_ports: [].into(),
+        held_ports: [].into(),
         affinity_services: [].into(),
     })
 }

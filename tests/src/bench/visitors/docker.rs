@@ -56,7 +56,8 @@ fn measure(cluster: &Cluster, docker: &DockerEngine, projects: &[(Shape, u16)], 
         orders.assert_code(0);
         let has_expected_tasks =
             compose(project, expected, "ps -q app").stdout.lines().count() == project.0.replicas;
-        let outcome = Outcome { command, expected, has_expected_tasks, stored: &orders.stdout };
+        let outcome =
+            Outcome { is_rejected: false, command, expected, has_expected_tasks, stored: &orders.stdout };
         Row::new(Event::Good, Subject::Docker(project.0), observation, &outcome)
     });
     rows.collect()

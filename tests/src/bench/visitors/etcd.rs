@@ -44,6 +44,7 @@ fn measure(cluster: &Cluster, event: Event, rate: u32) -> Row {
     let is_expected =
         |it: &TaskRow| if is_drain { it.node != DRAINED_NODE } else { it.image.starts_with(&image) };
     let outcome = Outcome {
+        is_rejected: false,
         command: &command,
         expected: Release::First,
         has_expected_tasks: members.len() == MEMBERS.len() && members.iter().all(is_expected),

@@ -39,6 +39,8 @@ pub struct Outcome<'a> {
     pub command: &'a Output,
     /// The release that the site should serve.
     pub expected: Release,
+    /// Whether the command should fail, and leave the previous release.
+    pub is_rejected: bool,
     /// Whether the tasks have moved, or have the number or the image that the event asked for.
     pub has_expected_tasks: bool,
     /// The keys in the database, one per line.
@@ -72,9 +74,9 @@ impl Row {
         let written =
             observation.visits.iter().filter(|it| it.result.is_ok()).filter_map(|it| it.key.as_deref());
         let (exit_code, wrong_outcome) = (outcome.command.code, wrong_outcome(observation, outcome));
-        let has_succeeded = event != Event::Bad && wrong_outcome.is_none();
+        let has_succeeded = !outcome.is_rejected && wrong_outcome.is_none();
         let false_exit = (has_succeeded != (exit_code == 0)).then(|| format!("exit code {exit_code}"));
-        if exit_code != 0 && event != Event::Bad {
+        if exit_code != 0 && !outcome.is_rejected {
             eprintln!("{event} {}: exit code {exit_code}\n{}", subject.name(), outcome.command.stderr);
         }
         Self {
@@ -161,8 +163,13 @@ mod tests {
         let observation =
             Observation { started, ended: at(60), visits: (0..60).map(visit).collect(), statuses };
         let command = &Output { code, stdout: String::new(), stderr: String::new() };
-        let outcome =
-            Outcome { command, expected: Release::First, has_expected_tasks: true, stored: "0\n1\n" };
+        let outcome = Outcome {
+            command,
+            is_rejected: event == Event::Bad,
+            expected: Release::First,
+            has_expected_tasks: true,
+            stored: "0\n1\n",
+        };
         Row::new(event, Subject::Etcd, &observation, &outcome)
     }
 

@@ -1,7 +1,7 @@
 //! Runs the events on one stack per shape. The stacks share no service, and go through each event at the same time.
 
 use super::Event;
-use super::files::{Release, Shape};
+use super::files::{Front, Release, Shape};
 use super::hosts::{self, NODES, activate_only, and_then, drain, in_parallel};
 use super::observe::observe;
 use super::row::{Outcome, Row, Subject};
@@ -45,13 +45,18 @@ impl Shops<'_> {
         });
         let ((commands, expected), observations) =
             observe(Some(self.cluster), &sites, rate, || self.apply(event));
-        self.release = expected;
+        let previous = std::mem::replace(&mut self.release, expected);
         let results = self.shapes.iter().zip(&commands).zip(&observations);
         let rows = results.map(|((&shape, command), observation)| {
             let orders = self.compose(shape, LIST_ORDERS);
             orders.assert_code(0);
             let has_expected_tasks = self.has_expected_tasks(shape, event);
-            let outcome = Outcome { command, expected, has_expected_tasks, stored: &orders.stdout };
+            // An update of several routed replicas stops at the first one that fails, so the script never migrates.
+            let is_rejected = event == Event::Bad
+                || event == Event::Migration && shape.front == Front::App && shape.replicas > 1;
+            let expected = if is_rejected { previous } else { expected };
+            let outcome =
+                Outcome { command, expected, is_rejected, has_expected_tasks, stored: &orders.stdout };
             Row::new(event, Subject::Shop(shape), observation, &outcome)
         });
         rows.collect()

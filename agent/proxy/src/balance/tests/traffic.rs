@@ -169,7 +169,10 @@ impl Site {
             (self.now_ms, outcome) = flight.outcomes.pop().unwrap();
             self.balancer.record(&mut flight.choice, outcome, self.now(), &mut self.rng);
             self.tally.has_ejected |= !self.balancer.ejected.is_empty();
-            assert!(self.balancer.ejected.len() * 3 <= self.behaviours.len().max(3));
+            let has_errors =
+                self.behaviours.iter().any(|it| matches!(it, Behaviour::Fails(_) | Behaviour::Hangs));
+            let (ejected, replicas) = (self.balancer.ejected.len(), self.behaviours.len().max(3));
+            assert!(ejected * 3 <= replicas || has_errors && ejected * 2 < replicas);
             self.continue_after(flight, outcome);
         }
         self.now_ms = end_ms;

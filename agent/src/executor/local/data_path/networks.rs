@@ -159,6 +159,7 @@ fn to_overlay(table: &NetworkTable) -> Overlay {
         ipv6_subnet: table.ipv6_subnet,
         encrypted: table.encrypted,
         mtu: table.mtu,
+        held_ports: services.clone().flat_map(|it| it.held_ports.iter().copied()).collect(),
         avoided_ports: services.clone().flat_map(|it| it.avoided_ports.iter().copied()).collect(),
         endpoints: table.endpoints.iter().map(|(&address, endpoint)| (address, endpoint.node)).collect(),
         services: services

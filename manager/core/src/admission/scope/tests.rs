@@ -110,6 +110,7 @@ impl World {
             not_before: None,
             restarts: 0,
             inherited_ports: [].into(),
+            expected_ports: [].into(),
         };
         let access = RecordTaskAccess { task: task.id, verb, command: String::new() };
         self.0.apply(vec![Action::CreateTask(task)]);

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use swarm_model::{DesiredState, ServiceSpec, Stack, StackRevision, StackState, StackStatus, Task};
+use swarm_model::{
+    DesiredState, SecondTry, ServiceSpec, Stack, StackRevision, StackState, StackStatus, Task,
+};
 
 use super::has_failed_permanently;
 use super::rollback_target::{self, RollbackTarget};
@@ -46,16 +48,38 @@ impl Admission<'_> {
     /// Rolls a stack back after a service of its deployment failed. If that is impossible, marks the stack as failed.
     pub(crate) fn roll_back_stack(&mut self, stack: &Stack, reason: String) -> AdmissionDecision {
         self.try_stack_rollback(stack, reason.clone()).unwrap_or_else(|error| {
-            if is_transient(&error) {
-                return AdmissionDecision::AlreadyDone(CommandSubject::Nothing);
-            }
             let message = format!("{reason}; cannot roll back: {}", swarm_errors::chain(&error));
-            let status = StackStatus { state: StackState::Failed, message, ..stack.status.clone() };
-            let (stack, version) = (stack.name.clone(), stack.version);
-            AdmissionDecision::propose_one(
-                Action::SetStackStatus { stack, version, status },
-                CommandSubject::Nothing,
+            record_failure(
+                stack,
+                &error,
+                StackStatus { state: StackState::Failed, message, ..stack.status.clone() },
             )
+        })
+    }
+
+    /// Deploys the revision that the stack's automatic rollback has undone. If that is impossible, the status says why.
+    pub(crate) fn retry_stack(&mut self, stack: &Stack) -> AdmissionDecision {
+        self.try_stack_retry(stack).unwrap_or_else(|error| {
+            let message = format!(
+                "{}; cannot try that revision again: {}",
+                stack.status.message,
+                swarm_errors::chain(&error)
+            );
+            record_failure(stack, &error, StackStatus { message, second_try: None, ..stack.status.clone() })
+        })
+    }
+
+    fn try_stack_retry(&mut self, stack: &Stack) -> Result<AdmissionDecision, ApiError> {
+        let RollbackTarget { number, revision, .. } =
+            rollback_target::choose_target(stack, Some(stack.revision - 1))?;
+        let mut trial = DeploymentBuilder::new(self, stack.name.clone());
+        let revision = StackRevision {
+            rollback_to: None,
+            ..trial.restore_stack_revision(number, revision, Trigger::Failure)?
+        };
+        trial.finish(FinishOptions {
+            second_try: Some(SecondTry::Started),
+            ..FinishOptions::for_deployment(revision)
         })
     }
 
@@ -68,6 +92,10 @@ impl Admission<'_> {
             stack,
             rollback_target::automatic_target_revision(stack, self.storage_in_use()),
         )?;
+        let updates = self.store.services_of_stack(stack).filter_map(|it| it.update.as_ref());
+        let mut marks =
+            updates.filter(|it| it.started_at >= stack.status.since).filter_map(|it| it.second_try);
+        let second_try = marks.find(|it| *it == SecondTry::Allowed);
         let mut trial = DeploymentBuilder::new(self, stack.name.clone());
         // An automatic rollback runs with the deployer's privileges, but is recorded without an author.
         let revision =
@@ -78,7 +106,11 @@ impl Admission<'_> {
                 reason.extend(["; ", warning]);
             }
         }
-        trial.finish(FinishOptions { failure: Some(reason), ..FinishOptions::for_deployment(revision) })
+        trial.finish(FinishOptions {
+            failure: Some(reason),
+            second_try,
+            ..FinishOptions::for_deployment(revision)
+        })
     }
 }
 
@@ -154,6 +186,15 @@ fn restored_spec(old: &ServiceSpec, revision: &StackRevision, store: &Store) -> 
         && !tasks().any(is_first_try)
         && !has_failed_permanently(service, store);
     ServiceSpec { stopped: service.spec.stopped || stops, ..(*service.spec).clone() }
+}
+
+/// Stores `status`, unless the next attempt may succeed.
+fn record_failure(stack: &Stack, error: &ApiError, status: StackStatus) -> AdmissionDecision {
+    if is_transient(error) {
+        return AdmissionDecision::AlreadyDone(CommandSubject::Nothing);
+    }
+    let (stack, version) = (stack.name.clone(), stack.version);
+    AdmissionDecision::propose_one(Action::SetStackStatus { stack, version, status }, CommandSubject::Nothing)
 }
 
 /// Whether the error comes from a concurrent change, so that the next attempt may succeed.

@@ -15,7 +15,7 @@ use std::mem::discriminant;
 use std::sync::Arc;
 
 use swarm_model::{
-    FileKey, NetworkSpec, PortSpec, Scope, Service, ServiceSpec, Stack, StackRevision, StackState,
+    FileKey, NetworkSpec, PortSpec, Scope, SecondTry, Service, ServiceSpec, Stack, StackRevision, StackState,
     StackStatus, SystemFields, UpdateState, VolumeSpec,
 };
 
@@ -59,6 +59,7 @@ pub(super) struct FinishOptions {
     pub revision: Option<StackRevision>,
     /// The reason for an automatic rollback.
     pub failure: Option<String>,
+    pub second_try: Option<SecondTry>,
     pub preview: Option<swarm_model::Preview>,
 }
 
@@ -113,7 +114,7 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
     }
 
     pub fn finish(mut self, options: FinishOptions) -> Result<AdmissionDecision, ApiError> {
-        let FinishOptions { dry_run, keep_failed, revision, failure, preview } = options;
+        let FinishOptions { dry_run, keep_failed, revision, failure, second_try, preview } = options;
         // A stack removal needs no unmount warnings, because `swarmctl down` itself lists the kept volumes.
         if revision.is_some() {
             self.warnings.extend(self.unmount_warnings());
@@ -143,19 +144,24 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
         let is_done =
             exists && !is_repaired && self.changes.is_empty() && self.is_empty() && revision.is_some();
         if dry_run || is_done && failure.is_none() {
-            return Ok(self.without_changes(preview.filter(|_| !dry_run)));
+            return Ok(if dry_run {
+                AdmissionDecision::AlreadyDone(self.into_subject())
+            } else {
+                self.without_changes(preview)
+            });
         }
         let state = match (&revision, &failure) {
             (None, _) => StackState::Removing,
             (Some(_), Some(_)) => StackState::RollingBack,
             (Some(_), None) => StackState::Deploying,
         };
-        let message = failure.unwrap_or_default();
+        let retried = current.filter(|_| second_try == Some(SecondTry::Started)).map(|it| it.revision - 1);
+        let message = failure.or(retried.map(SecondTry::message)).unwrap_or_default();
         // Keep the start time of a superseded deployment, so that failures of the services it changed still count.
         let overtaken =
             current.filter(|it| it.status.state == StackState::Deploying && state == StackState::Deploying);
         let since = overtaken.map_or(self.admission.now, |stack| stack.status.since);
-        let status = StackStatus { state, since, keep_failed, message };
+        let status = StackStatus { state, since, keep_failed, message, second_try };
         let (stack, mut parts, claims) = (self.stack.clone(), self.actions, self.claims);
         if state == StackState::RollingBack || revision.as_ref().is_some_and(|it| it.rollback_to.is_some()) {
             parts.iter_mut().for_each(canary::skip_canary_steps);
@@ -175,14 +181,18 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
         }))
     }
 
-    /// Ends a deployment that changes no object. It still renews a preview.
+    /// Ends a deployment that changes no object. It still renews a preview, or confirms an automatic rollback.
     fn without_changes(self, preview: Option<swarm_model::Preview>) -> AdmissionDecision {
-        let stack = self.stack.clone();
-        match preview {
-            Some(swarm_model::Preview { expires_at, .. }) => AdmissionDecision::propose_one(
-                Action::RenewPreview { stack, expires_at },
-                self.into_subject(),
-            ),
+        let renewal =
+            preview.map(|it| Action::RenewPreview { stack: self.stack.clone(), expires_at: it.expires_at });
+        let rolled_back =
+            self.store.stack(&self.stack).filter(|it| it.status.second_try == Some(SecondTry::Allowed));
+        let confirmation = rolled_back.map(|it| {
+            let status = StackStatus { second_try: None, ..it.status.clone() };
+            Action::SetStackStatus { stack: it.name.clone(), version: it.version, status }
+        });
+        match renewal.or(confirmation) {
+            Some(action) => AdmissionDecision::propose_one(action, self.into_subject()),
             None => AdmissionDecision::AlreadyDone(self.into_subject()),
         }
     }

@@ -180,9 +180,13 @@ impl Dispatcher {
 /// A task that is not healthy is a last resort on all its ports.
 fn is_healthy(task: &Task, observed: &ObservedState, store: &Store) -> bool {
     let status = observed.tasks.get(task.id).map(|it| &it.status);
-    !status.is_some_and(|it| it.has_missing_port())
+    !status.is_some_and(|it| it.has_missing_port() || it.awaits_expected_ports())
         && !observed.tasks.is_unhealthy(task.id)
-        && !store.service(task.service).is_some_and(|service| fails_requests(service, task.revision))
+        && !observed.releases.is_idle(task)
+        && !store.service(task.service).is_some_and(|service| {
+            fails_requests(service, task.revision)
+                && !observed.releases.of_update(service).is_some_and(|it| it.retries_failed_tasks)
+        })
 }
 
 /// Returns the TCP ports on which a task is a last resort. Clients with session affinity keep a task that is only slow.

@@ -190,6 +190,7 @@ impl Dispatcher {
         }
         if served && stops {
             self.drain_requests(task, observed, store);
+            self.connection_holds.track(task, observed, cx.now);
         }
         let has_sidecars = |service: &Arc<Service>| store.sidecars_of(&service.spec.name).next().is_some();
         if before.is_live() && !task.is_live() && store.service(task.service).is_some_and(has_sidecars) {

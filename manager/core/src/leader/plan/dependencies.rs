@@ -55,7 +55,8 @@ impl WaitingDependants {
             let unmet = unmet_reason(dependency, other.map(|other| &**other), plan, draft)
                 .filter(|_| !(is_resuming(service, draft.store) && is_gone()));
             // If one log entry updated both services, the dependency's update goes first.
-            let is_first = |other: &Service| other.version == service.version && is_updating(other);
+            let is_first =
+                |other: &Service| other.version == service.version && is_updating(other, draft.observed);
             let first = match other.filter(|other| is_first(other)) {
                 None => None,
                 Some(_) if dependency.condition != DependencyCondition::Launched => Some(UPDATING_REASON),
@@ -243,14 +244,16 @@ fn is_skipped_by_rollback(service: &Service, store: &Store) -> bool {
     })
 }
 
-fn is_updating(service: &Service) -> bool {
-    service.update.as_ref().is_some_and(|update| match update.state {
-        UpdateState::Updating | UpdateState::RollbackStarted => !service.spec.stopped,
-        UpdateState::Paused
-        | UpdateState::Completed
-        | UpdateState::RollbackPaused
-        | UpdateState::RollbackCompleted => false,
-    })
+/// Whether others must wait for the service's update. Its verdict may depend on them, so that alone delays nobody.
+pub(super) fn is_updating(service: &Service, observed: &ObservedState) -> bool {
+    !observed.releases.of_update(service).is_some_and(|it| it.awaits_only_verdict)
+        && service.update.as_ref().is_some_and(|update| match update.state {
+            UpdateState::Updating | UpdateState::RollbackStarted => !service.spec.stopped,
+            UpdateState::Paused
+            | UpdateState::Completed
+            | UpdateState::RollbackPaused
+            | UpdateState::RollbackCompleted => false,
+        })
 }
 
 /// Whether the cluster itself has stopped a task that ran the service's current spec.

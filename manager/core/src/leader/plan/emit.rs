@@ -153,6 +153,7 @@ fn to_store_action(
                 not_before,
                 restarts,
                 inherited_ports,
+                expected_ports: inheritance.expected_ports(slot),
             })
         }
         TaskAction::SetDesired { id, desired } => Action::SetDesired { task: id, desired },

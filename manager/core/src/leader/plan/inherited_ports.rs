@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use swarm_model::{Protocol, Route, Service, Task};
+use swarm_model::{Protocol, Route, SecondTry, Service, Task};
 
 use crate::dispatcher::{ingress_ports, moved_route_ports};
 use crate::observed::ObservedState;
@@ -20,6 +20,8 @@ pub(super) struct PortInheritance<'a> {
     checked_ports: PortSet,
     /// The cached ports on which all running replicas listen, for slots that have no earlier task.
     common_ports: Option<PortSet>,
+    /// The same for the ports that the service does not declare.
+    common_listeners: Option<PortSet>,
     /// The cached results of [`Self::allowed_ports`], by revision.
     allowed_by_revision: BTreeMap<u64, Option<PortSet>>,
 }
@@ -28,7 +30,15 @@ impl<'a> PortInheritance<'a> {
     pub fn new(service: &'a Service, store: &'a Store, observed: &'a ObservedState) -> Self {
         let checked_ports = store.readiness_ports(&service.spec);
         let allowed_by_revision = BTreeMap::new();
-        Self { service, store, observed, checked_ports, common_ports: None, allowed_by_revision }
+        Self {
+            service,
+            store,
+            observed,
+            checked_ports,
+            common_ports: None,
+            common_listeners: None,
+            allowed_by_revision,
+        }
     }
 
     pub fn ports_for_new_task(&mut self, slot: u32, revision: u64) -> PortSet {
@@ -53,6 +63,30 @@ impl<'a> PortInheritance<'a> {
             Some(limit) => &ports & &limit,
             None => ports,
         }
+    }
+
+    /// Returns the undeclared ports of the task that a new task replaces, or else those of all other replicas.
+    pub fn expected_ports(&mut self, slot: u32) -> PortSet {
+        let Self { service, store, observed, .. } = *self;
+        if store.state_format() < SecondTry::FORMAT || !store.has_undeclared_ports(service) {
+            return PortSet::new();
+        }
+        let tasks = store.tasks_of_slot(service.id, slot);
+        let predecessor =
+            tasks.max_by_key(|task| (observed.serving.is_running(task.id), task.created_at, task.id));
+        let mut ports = predecessor.map(|it| observed.usual_ports(it)).unwrap_or_default();
+        if ports.is_empty() {
+            let running =
+                store.tasks_of_service(service.id).filter(|task| observed.serving.is_running(task.id));
+            let common = || intersection(running.map(|it| observed.usual_ports(it))).unwrap_or_default();
+            ports.clone_from(self.common_listeners.get_or_insert_with(common));
+        }
+        // A declared port follows its route or published port, which the update may have moved.
+        ports.retain(|port| {
+            !self.checked_ports.contains(port)
+                && !service.active_specs().any(|it| it.watched_ports().contains(port))
+        });
+        ports
     }
 
     /// Returns the ports that a replacement of `task` must listen on. `is_current` means that the replacement has the

@@ -10,10 +10,11 @@ use swarm_model::{
 use super::capacity::CapacityCheck;
 use super::dependencies::{dependency_forcing_restart, is_crash_tolerated};
 use super::node_condition::node_condition;
-use super::{MAX_PLAN_ACTIONS, PlanDraft, Planner, route_handover, sleep};
+use super::{MAX_PLAN_ACTIONS, PlanDraft, Planner, members, route_handover, sleep};
+use crate::admission;
+use crate::leader::second_try;
 use crate::leader::timers::Timer;
 use crate::observed::ObservedState;
-use crate::observed::responses::VersionResponses;
 use crate::orchestrator::{
     self, DataLocation, DependencyWaits, PrimaryState, ServiceInput, ServicePlan, TaskAction, TaskInput,
 };
@@ -33,8 +34,9 @@ impl Planner {
         let (store, now) = (draft.store, draft.now);
         let woken = sleep::woken_record(id, draft);
         let Some(record) = woken.as_ref().or_else(|| store.service_record(id)) else { return };
+        let restart = dependency_restart_update(&record.service, store, now);
         if let Some(update) =
-            dependency_restart_update(&record.service, store, now).filter(|_| !record.removed)
+            restart.or_else(|| second_try_update(&record.service, draft)).filter(|_| !record.removed)
         {
             // The service is reconciled again once this update is applied.
             return draft.actions.push(Action::UpdateService(Box::new(update)));
@@ -64,7 +66,8 @@ impl Planner {
             spread_labels: spread_labels(&record.service, &tasks, store),
             has_sidecar_data: store.has_sidecar_data(&record.service.spec),
             canary_sample: draft.observed.traffic.canary_sample(id).copied(),
-            responses: version_responses(&record.service, draft),
+            responses: orchestrator::version_responses(&record.service, draft.observed, store),
+            trial: draft.observed.releases.of_update(&record.service),
         };
         debug_assert!(self.omitted_slots_are_clean(&view, draft), "a dirty slot of service {id} was skipped");
         let slots = tasks.iter().map(|task| task.slot).collect();
@@ -104,6 +107,7 @@ impl Planner {
         } else {
             self.waiting_dependants.find_waits(&record.service, &self.state, draft)
         };
+        members::await_turn(&record.service, draft, &mut self.waiting_dependants, &mut waits);
         self.stopping_dependants.await_dependants(record, draft, &mut waits);
         match &waits.stop_blocker {
             Some(dependant) => self.waiting_dependants.add(&dependant.service, record.service.id),
@@ -167,16 +171,30 @@ impl Planner {
         let volume_location = slot_data_location(task, record, store);
         let capacity = capacity.spare_capacity(task);
         let primary = primary_state(draft.observed, task, &record.service, store);
-        TaskInput { task, observed, node, volume_location, unleased_since, capacity, primary_state: primary }
+        let is_bad = draft.observed.ejections.evidence(task).next().is_some()
+            || draft.observed.tasks.is_unhealthy(task.id)
+            || draft.observed.releases.is_suspect(task)
+            || orchestrator::fails_requests(&record.service, task.revision);
+        TaskInput {
+            task,
+            is_bad,
+            observed,
+            node,
+            volume_location,
+            unleased_since,
+            capacity,
+            primary_state: primary,
+        }
     }
 }
 
-/// Returns `None` before the state format in which a service can opt out of the check of its requests.
-fn version_responses(service: &Service, draft: &PlanDraft<'_>) -> Option<VersionResponses> {
-    let update =
-        service.update.as_ref().filter(|_| draft.store.state_format() >= swarm_model::Ejection::FORMAT)?;
-    let is_old = |revision| orchestrator::has_same_tasks(service, revision, update.from_revision);
-    Some(draft.observed.traffic.responses.get(&service.id)?.of_update(service.revision, is_old))
+fn second_try_update(service: &Service, draft: &PlanDraft<'_>) -> Option<ServiceUpdate> {
+    let status = second_try::status_for_service(service, draft.observed, draft.store, draft.now)?;
+    let (to, has_started) =
+        (service.update.as_ref()?.from_revision, &|task: &Task| draft.observed.tasks.may_have_started(task));
+    let storage = admission::StorageInUse { store: draft.store, has_started };
+    let update = admission::automatic_rollback(storage, draft.claims, service, to, status)?;
+    storage.check_privileges(service.revisions.get(&to)?, &update.spec).ok().map(|()| update)
 }
 
 /// Returns a forced update with the current spec, if an updated dependency requires the service to restart.

@@ -91,7 +91,7 @@ fn advance_run(
     let is_started =
         |slot: &Slot<'_>| slot.has_unknown_node() || slot.tasks.iter().any(|task| task.revision == revision);
     let (mut started, mut unstarted): (Vec<_>, Vec<_>) = slots.drain(..).partition(is_started);
-    let leaving = reconcile_slot::reconcile_slots(&mut started, target, builder);
+    let leaving = reconcile_slot::reconcile_slots(&mut started, target, None, builder);
     eviction::evict(&mut started, &leaving, target, builder);
 
     let results: Vec<_> =

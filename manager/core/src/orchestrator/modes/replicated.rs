@@ -45,6 +45,11 @@ pub(super) fn surplus_slots(
         // The sort is stable, so the inner groups break ties.
         ranks.sort_by_key(|rank| (rank.placed, rank.slots_in_group));
     }
+    let bad: BTreeSet<u32> = slots.iter().filter(|slot| slot.is_bad()).map(|slot| slot.number).collect();
+    // Replicas with data are not interchangeable.
+    if !bad.is_empty() && !service.spec.keeps_data() {
+        ranks.sort_by_key(|rank| (rank.placed, rank.running, !bad.contains(&rank.slot.0)));
+    }
     if let Some(update) = service.canary_step().and(service.update.as_ref()) {
         // Remove canary replicas first: the old version must remain for comparison, and the update recreates canaries.
         let is_canary = |slot: &&Slot<'_>| slot.live_tasks().any(|task| task.revision > update.from_revision);

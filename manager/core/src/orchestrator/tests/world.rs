@@ -215,6 +215,7 @@ impl World {
 
     fn plan(&mut self) -> ServicePlan {
         let tasks = self.tasks.values().map(|task| TaskInput {
+            is_bad: false,
             task,
             observed: self.observed.get(&task.id).map(|observed| ObservedStatus {
                 crash: None,
@@ -242,6 +243,7 @@ impl World {
             has_sidecar_data: false,
             canary_sample: None,
             responses: None,
+            trial: None,
         };
         // Scramble the IDs, so that they are unordered like random IDs.
         let id =
@@ -313,6 +315,7 @@ impl World {
                     networks: [].into(),
                     network_of: None,
                     inherited_ports: [].into(),
+                    expected_ports: [].into(),
                     host_ports: Vec::new(),
                     hostname: None,
                 };

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use swarm_model::units::{Precision, duration_in_words};
-use swarm_model::{DesiredState, Outcome, RestartCondition, TaskState, Timestamp, UpdatePolicy};
+use swarm_model::{
+    DesiredState, Outcome, RestartCondition, SecondTry, TaskId, TaskState, Timestamp, UpdatePolicy,
+};
 
 use crate::orchestrator::plan_builder::PlanBuilder;
 use crate::orchestrator::readiness::{self, not_ready_reason};
@@ -12,7 +14,7 @@ use crate::orchestrator::restart::{self, RestartDecision};
 use crate::orchestrator::slot::Slot;
 use crate::orchestrator::slot_task::SlotTask;
 use crate::orchestrator::target_spec::{TargetSpec, UpdatePhase, adds_slots, has_autoscaled_minimum};
-use crate::orchestrator::{NodeCondition, SpareCapacity, crash_reason};
+use crate::orchestrator::{NodeCondition, SpareCapacity, crash_reason, standby};
 
 #[derive(Debug, Default)]
 pub(in crate::orchestrator) struct UpdateProgress {
@@ -23,6 +25,12 @@ pub(in crate::orchestrator) struct UpdateProgress {
     pub failed_revision: Option<u64>,
     /// The revision of the old tasks, if every slot still runs an old task and all have the same revision.
     pub serving_revision: Option<u64>,
+    /// Set with `failed_revision`, unless this is the second try.
+    pub second_try: Option<SecondTry>,
+    /// The old task that keeps running beside its replacement.
+    pub standby_task: Option<TaskId>,
+    /// Whether the update may replace further tasks, but not complete.
+    awaits_verdict: bool,
     total: usize,
     /// The number of slots that fit on no node and are not needed to complete the update.
     ignored_slots: usize,
@@ -87,13 +95,14 @@ impl UpdateProgress {
         let ignores_vacant = !others.is_empty()
             && (!adds_slots(&target.service) || has_autoscaled_minimum(&target.service, others.len()));
         progress.ignored_slots = if ignores_vacant { vacant.len() } else { 0 };
-        let has_old_task = slots.iter().any(|slot| old(slot).is_some());
+        let has_old_task =
+            slots.iter().any(|slot| old(slot).is_some() && !standby::is_replaced(slot, target));
         let new_since = others
             .iter()
             .filter_map(|(.., stage)| if let SlotStage::Running(since) = stage { Some(*since) } else { None })
             .min();
         let verdict = new_since
-            .map(|since| request_check::judge(target, since, has_old_task, builder))
+            .map(|since| progress.judge(slots, target, since, has_old_task, builder))
             .unwrap_or_default();
         // The new version may have migrated data that the old one cannot read.
         let must_stay = target.service.spec.keeps_data();
@@ -101,7 +110,6 @@ impl UpdateProgress {
             let stage = match (stage, &verdict) {
                 (SlotStage::Running(_), RequestVerdict::Undecided) => SlotStage::Started,
                 (SlotStage::Running(_), RequestVerdict::Failed(reason)) => {
-                    progress.failed_revision = Some(target.revision());
                     if must_stay {
                         SlotStage::LeftRunning(reason.clone())
                     } else {
@@ -123,6 +131,26 @@ impl UpdateProgress {
             builder.is_due(*since + progress.monitor_period);
         }
         progress
+    }
+
+    fn judge(
+        &mut self,
+        slots: &[Slot<'_>],
+        target: &TargetSpec<'_>,
+        new_since: Timestamp,
+        has_old_task: bool,
+        builder: &mut PlanBuilder<'_>,
+    ) -> RequestVerdict {
+        let verdict = request_check::judge(target, new_since, has_old_task, builder);
+        self.standby_task = standby::standby_task(slots, target, &verdict, new_since, builder);
+        if matches!(verdict, RequestVerdict::Failed(_)) {
+            self.failed_revision = Some(target.revision());
+            self.second_try = builder.trial.filter(|it| !it.is_second_try).map(|_| SecondTry::Allowed);
+        } else {
+            self.awaits_verdict = verdict == RequestVerdict::Unfinished
+                || standby::awaits_reconnections(slots, target, builder);
+        }
+        verdict
     }
 
     fn count_slot(&mut self, index: usize, slot: &Slot<'_>, stage: SlotStage) {
@@ -182,6 +210,7 @@ impl UpdateProgress {
     /// Whether every slot is updated and has passed its monitor period.
     pub fn is_complete(&self) -> bool {
         self.waiting_slots.is_empty()
+            && !self.awaits_verdict
             && self.is_idle()
             && self.running_since.iter().all(|since| self.is_verified(*since))
     }
@@ -369,7 +398,7 @@ fn started_slot_stage(slot: &Slot<'_>, target: &TargetSpec<'_>, builder: &mut Pl
         }
     }
     let new_tasks = || slot.tasks.iter().filter(|task| target.is_of_update(task.revision));
-    if new_tasks().any(|task| readiness::has_health_check_deadline(task, target)) {
+    if new_tasks().any(|task| readiness::has_agent_deadline(task, target)) {
         return SlotStage::Started;
     }
     // Replacing a task that ran or was lost with its node is not a failure of the update, so the timeout restarts.

@@ -50,6 +50,7 @@ impl Store {
             networks,
             network_of,
             inherited_ports: new.inherited_ports,
+            expected_ports: new.expected_ports,
             host_ports,
             hostname,
         }));
@@ -265,6 +266,7 @@ mod tests {
                 not_before: None,
                 restarts: 0,
                 inherited_ports: [].into(),
+                expected_ports: [].into(),
             })
         };
         let actions = vec![

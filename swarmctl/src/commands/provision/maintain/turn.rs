@@ -19,6 +19,8 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(120);
 const WAITING_NOTICE_DELAY: Duration = Duration::from_secs(10);
 /// The time between two checks that must agree. A new task lacks a node for a moment, and may crash after its start.
 const SETTLE_PERIOD: Duration = Duration::from_secs(3);
+/// The members of a database are only guessed, so maintenance continues after this time.
+const MEMBER_WAIT: Duration = Duration::from_secs(120);
 
 pub struct Turn<'a> {
     member: &'a Member,
@@ -75,6 +77,7 @@ impl<'a> Turn<'a> {
         let unlock_key = self.poll("the unlock key", async || health::read_unlock_key(manager).await).await?;
         self.wait_for_daemon(&unlock_key).await?;
         if self.args.patches() || self.wants_reboot().await? {
+            self.await_members().await;
             self.prepare(snapshot.preparation(node)).await?;
         }
         if self.args.patches() {
@@ -121,6 +124,28 @@ impl<'a> Turn<'a> {
             risk.map_or(Ok(()), |risk| Err(Failure::failed(risk)))
         })
         .await
+    }
+
+    /// Waits a limited time while the node has a member of a database that lacks another member.
+    async fn await_members(&self) {
+        let Member { host, node_id } = self.member;
+        let mut has_reported = false;
+        let wait = async {
+            let request = || v1::GetCapacityRequest { node: node_id.clone(), name: String::new() };
+            // Older managers give no advice.
+            while let Ok(report) =
+                self.manager.retry(|| async { self.manager.overview().get_capacity(request()).await }).await
+                && let Some(node) = report.get_ref().nodes.iter().find(|it| it.has_member_down)
+            {
+                if !std::mem::replace(&mut has_reported, true) {
+                    host.report(format_args!("waiting, because {}", node.quorum_risks.join("; ")));
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        if tokio::time::timeout(MEMBER_WAIT.min(self.args.timeout), wait).await.is_err() {
+            host.report("warning: continuing, although that replica is still down");
+        }
     }
 
     async fn prepare(&mut self, preparation: Preparation) -> Result<()> {
@@ -170,6 +195,9 @@ impl<'a> Turn<'a> {
         // The cluster may have changed during the patch. A node that is not drained may have a service's last replica.
         if !self.is_drained {
             self.poll("healthy services", async || self.check_services().await).await?;
+        }
+        if self.args.patches() {
+            self.await_members().await;
         }
         self.check_quorum().await?;
         let before = host.boot_id().await?;

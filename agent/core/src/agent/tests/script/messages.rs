@@ -170,6 +170,7 @@ fn network_table(nodes: &[&str]) -> NetworkTable {
         affinity: SessionAffinity::default(),
         replica_address: None,
         avoided_ports: [].into(),
+        held_ports: [].into(),
         extra_addresses: [].into(),
     };
     let subnet = swarm_model::Network::default_subnet(1);

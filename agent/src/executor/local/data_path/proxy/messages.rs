@@ -77,6 +77,7 @@ pub(super) fn to_route_traffic(routes: Vec<protocol::Traffic>) -> Vec<RouteTraff
                 refused_connections: it.refused,
                 stalled_requests: it.stalled,
                 proxy_errors: it.proxy_errors,
+                unavailable: it.unavailable,
                 waiting_requests: it.held,
                 answered: it.answered,
                 retried: it.retried,

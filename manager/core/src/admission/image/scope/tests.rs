@@ -23,6 +23,7 @@ fn canonical(name: &str) -> String {
 
 fn stack(name: &str) -> Action {
     let status = StackStatus {
+        second_try: None,
         state: StackState::Done,
         since: Timestamp::ZERO,
         keep_failed: false,
