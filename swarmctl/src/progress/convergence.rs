@@ -283,6 +283,14 @@ impl ServiceProgress {
             }
             // A job's tasks are retried up to their restart limit, so only their failures can end the wait.
             State::Updating | State::RollbackStarted if self.is_job() => self.goal_status(Goal::Running, now),
+            // The verdict needs a listener, which may need a migration that the caller has yet to run.
+            State::Updating
+                if self.is_converged()
+                    && !self.is_monitoring(now)
+                    && self.slots().into_iter().flatten().any(v1::Task::awaits_undeclared_ports) =>
+            {
+                GoalStatus::Reached
+            }
             State::Updating | State::RollbackStarted => GoalStatus::InProgress,
             State::RollbackCompleted => GoalStatus::RolledBack(update.message.clone()),
             State::Paused | State::RollbackPaused => GoalStatus::Failed(format!(

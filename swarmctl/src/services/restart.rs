@@ -75,6 +75,7 @@ async fn restartable_tasks(client: &Client, service: &v1::Service) -> Result<Vec
     }
     let mut tasks = client.tasks_of(&service.id).await?;
     tasks.retain(|task| task.desired() == v1::DesiredState::Running);
+    v1::Task::remove_standbys(&mut tasks);
     Ok(if tasks.iter().all(v1::Task::has_container) { tasks } else { Vec::new() })
 }
 

@@ -109,6 +109,7 @@ fn connections_wait_for_an_internal_task_and_the_verdict_waits_for_an_exec() {
 
     let failures = failures_during(&|| {
         up("2.0", "");
+        assert_eq!(cluster.ctl_ok("service ls").matches("1/1").count(), 2);
         cluster.ctl_ok("exec shop_front sleep 22");
         let history = cluster.ctl_ok("stack history shop");
         assert!(!history.contains("failed"), "{history}");

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use swarm_model::{
     DataOwner, EndpointMode, Lifecycle, Network, NetworkId, Node, NodeId, NodeRole, Service, ServiceSpec,
-    StartDelays, Task, TaskState, TaskStatus, Volume, VolumeOperation,
+    StartDelays, Task, TaskState, TaskStatus, UpdateState, Volume, VolumeOperation,
 };
 
 use crate::observed::ObservedState;
@@ -110,19 +110,10 @@ impl LeaderView<'_> {
     }
 
     pub fn service(&self, service: &Arc<Service>) -> ServiceView {
-        let standby = self
-            .observed
-            .releases
-            .standby_tasks(service.id)
-            .filter(|it| self.observed.serving.is_running(*it));
         ServiceView {
             service: service.clone(),
             lifecycle: self.lifecycle(service),
-            running_tasks: self
-                .observed
-                .serving
-                .running_count(service.id)
-                .saturating_sub(standby.map(|_| 1).sum()),
+            running_tasks: self.running_count(service),
             desired: self.plan_state.desired_slots(service, self.store, self.observed),
             completed_slots: service.spec.mode.is_job().then(|| self.completed_slot_count(service)),
             status_reasons: self.plan_state.status_reasons(service.id).to_vec(),
@@ -134,6 +125,26 @@ impl LeaderView<'_> {
                 EndpointMode::Dnsrr => Vec::new(),
             },
         }
+    }
+
+    /// Omits standby tasks, and includes an update's tasks that wait only for undeclared ports: a script may wait for
+    /// this count before it runs the migration that they need.
+    fn running_count(&self, service: &Service) -> u32 {
+        let Self { observed, store, .. } = self;
+        let standby =
+            observed.releases.standby_tasks(service.id).filter(|it| observed.serving.is_running(*it));
+        let running = observed.serving.running_count(service.id).saturating_sub(standby.map(|_| 1).sum());
+        let state = service.update.as_ref().map(|it| it.state);
+        if !matches!(state, Some(UpdateState::Updating | UpdateState::RollbackStarted)) {
+            return running;
+        }
+        let waiting = store.tasks_of_service(service.id).filter(|task| {
+            task.is_live()
+                && !task.expected_ports.is_empty()
+                && observed.tasks.get(task.id).is_some_and(|it| it.status.awaits_expected_ports())
+                && !store.tasks_of_slot(service.id, task.slot).any(|it| observed.serving.is_running(it.id))
+        });
+        running + waiting.map(|_| 1).sum::<u32>()
     }
 
     /// Counts a job's completed replicas, including exits that agents have reported but that are not committed yet.

@@ -176,3 +176,30 @@ fn the_stall_reason_picks_the_status_reason_by_kind() {
         vec![v1::RemarkKind::Unspecified as i32, v1::RemarkKind::Dependency as i32];
     assert_eq!(fixture.0.stall_reason().as_deref(), Some("any text"));
 }
+
+#[test]
+fn an_update_is_not_awaited_beyond_its_monitor_period_for_undeclared_ports() {
+    for (open, later) in [(vec![], GoalStatus::Reached), (vec![80], GoalStatus::InProgress)] {
+        let Fixture(mut progress) = Fixture::new(1).task(1, v1::TaskState::Starting, "", 0);
+        progress.service.update =
+            Some(v1::UpdateStatus { state: State::Updating as i32, ..Default::default() });
+        let status = progress.tasks.values_mut().find_map(|it| it.status.as_mut()).unwrap();
+        status.ports = Some(v1::PortStatus { awaits_expected: true, open, ..Default::default() });
+        assert_eq!(progress.is_up(), later == GoalStatus::Reached);
+        let status_after =
+            |seconds| progress.goal_status(Goal::Updated, Instant::now() + Duration::from_secs(seconds));
+        assert_eq!([1, 6].map(status_after), [GoalStatus::InProgress, later]);
+    }
+}
+
+#[test]
+fn an_old_task_is_a_standby_once_its_replacement_runs() {
+    use v1::TaskState::{Running, Starting};
+    for (slot, state, revisions) in [(1, Running, &[1][..]), (1, Starting, &[0, 1]), (2, Running, &[0, 1])] {
+        let Fixture(progress) = Fixture::new(2).task(1, Running, "", 0).task(slot, state, "", 1);
+        let mut tasks =
+            progress.tasks().map(|it| v1::Task { revision: it.restarts.into(), ..it.clone() }).collect();
+        v1::Task::remove_standbys(&mut tasks);
+        assert_eq!(Vec::from_iter(tasks.iter().map(|it| it.revision)), revisions);
+    }
+}

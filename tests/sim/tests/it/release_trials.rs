@@ -207,7 +207,7 @@ fn the_verdict_waits_for_a_new_service_that_may_run_to_completion() {
 
 /// Reports a change to the status of the newest task.
 fn report(world: &mut TestWorld, change: impl FnOnce(&mut TaskStatus)) {
-    let mut task = world.running(WEB).into_iter().max_by_key(|it| it.task.revision).unwrap();
+    let mut task = world.running(WEB).into_iter().max_by_key(|it| it.task.revision).expect("a task runs");
     change(&mut task.status);
     world.send_from_agent(0, AgentMessage::Statuses(vec![(task.task.id, task.status)]));
 }
@@ -225,6 +225,8 @@ fn the_old_task_serves_during_a_migration_unless_the_new_one_shows_a_maintenance
         assert_eq!(clients.sent.server_errors(), errors);
         assert!(format!("{:?}", overview(&mut world)).contains("a migration may be running"));
         report(&mut world, |it| it.exec_started_at = None);
+        clients.run_for(&mut world, 8);
+        assert_eq!(clients.sent.server_errors() == 2_800, fails_with_503);
         await_state(&mut world, failing(1), UpdateState::Completed);
     }
 }

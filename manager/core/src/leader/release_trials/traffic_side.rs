@@ -25,6 +25,7 @@ pub(super) struct TrafficSide {
     pub switched_at: Timestamp,
     first_fallback_at: Option<Timestamp>,
     was_migrating: bool,
+    has_seen_migration: bool,
     may_have_migrated: bool,
 }
 
@@ -44,9 +45,10 @@ impl TrafficSide {
             .responses
             .iter()
             .any(|it| (may_both_fail || self.first_fallback_at.is_some()) && self.fails(&it.fallback, now));
+        self.has_seen_migration |= evidence.is_migrating;
         // A maintenance page keeps visitors from writing during a migration, so the old tasks must not serve them.
         let is_in_maintenance =
-            evidence.is_migrating && evidence.responses.iter().any(|it| it.new.is_unavailable);
+            self.has_seen_migration && evidence.responses.iter().any(|it| it.new.is_unavailable);
         let is_fallback = if has_migrated || is_in_maintenance || evidence.responses.is_empty() {
             self.first_fallback_at = None;
             false
