@@ -62,21 +62,21 @@ const FRONT_AND_APP: &str = r#"
 services:
   front:
     image: busybox:1
-    command: httpd -f -h /w
+    command: busybox httpd -f -h /w
     stop_signal: KILL
     configs: [{source: page, target: /w/cgi-bin/page, mode: 0555}]
     x-swarm: {routes: ['shop.test:80,tls=off']}
   app:
     image: busybox:1
-    command: sh -c 'sleep 2; echo VERSION > /data/index.html; exec httpd -f -h /data'
+    command: sh -c 'sleep 2; echo VERSION > /data/index.html; exec busybox httpd -f -h /data'
     stop_signal: KILL
     volumes: ['data:/data']
 configs:
   page:
     content: |
       #!/bin/sh
-      wget -qO- http://app/ | grep -q "^$$(cat /schema || echo 1)" || echo 'Status: 500 Wrong schema'
-      printf 'Content-Type: text/plain\n\nok'
+      busybox wget -qO- http://app/ | busybox grep -q "^$$(cat /schema || echo 1)" || echo 'Status: 500 Wrong schema'
+      printf 'Content-Length: 2\n\nok'
 volumes: {data: {name: 'data-{{.Task.Slot}}'}}
 "#;
 
