@@ -20,6 +20,8 @@ use crate::task_stream::{TaskSender, disconnected_error, new_request_stream};
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait for task states: a new leader has them only after the nodes have reported.
 const NEW_LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a slow node can delay the first table.
+const FIRST_SAMPLES_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of nodes to query, with one stream each. This is half of a manager's stream limit.
 const MAX_QUERIED_NODES: usize = 64;
 
@@ -35,8 +37,9 @@ pub async fn stats(client: &Client, args: StatsArgs) -> Result<()> {
         return network::connections(client, &args.targets, &args.format).await;
     }
     let mut samples = running_tasks(client, &args.targets).await?;
-    let (_outbound, mut stats) = open_streams(client, &samples).await?;
+    let (_outbound, mut stats) = open_streams(client, &mut samples).await?;
     let mut seconds = tokio::time::interval(REFRESH_INTERVAL);
+    let started_at = Instant::now();
     let redraw = args.format == Format::Table && std::io::stdout().is_terminal() && !args.no_stream;
     loop {
         tokio::select! {
@@ -48,8 +51,7 @@ pub async fn stats(client: &Client, args: StatsArgs) -> Result<()> {
                 None => return Ok(()),
             },
             _ = seconds.tick() => {
-                // The CPU percentage needs two samples.
-                if samples.values().any(|samples| samples.previous.is_none() && samples.latest.is_some()) || samples.is_empty() {
+                if awaits_samples(&samples, started_at.elapsed()) {
                     continue;
                 }
                 let rows: Vec<Row> = samples.values().filter_map(usage_row).collect();
@@ -61,11 +63,19 @@ pub async fn stats(client: &Client, args: StatsArgs) -> Result<()> {
                 }
                 print(&rows, &args.format, &[])?;
                 if args.no_stream {
+                    for v1::Task { service_name, slot, node_hostname, .. } in samples.values().filter(|it| it.previous.is_none()).map(|it| &it.task) {
+                        eprintln!("warning: node {node_hostname} has sent no usage for {service_name}.{slot}");
+                    }
                     return Ok(());
                 }
             }
         }
     }
+}
+
+/// The CPU percentage needs two samples of each task.
+fn awaits_samples(samples: &BTreeMap<String, TaskSamples>, elapsed: Duration) -> bool {
+    elapsed < FIRST_SAMPLES_TIMEOUT && samples.values().any(|it| it.previous.is_none())
 }
 
 /// Returns the running tasks of `targets` (services or tasks), or all running tasks if `targets` is empty.
@@ -113,11 +123,11 @@ type StatsStreams = SelectAll<Streaming<v1::FromTask>>;
 /// Opens one stats stream per node. A stream stays open until its sender is dropped.
 async fn open_streams(
     client: &Client,
-    samples: &BTreeMap<String, TaskSamples>,
+    samples: &mut BTreeMap<String, TaskSamples>,
 ) -> Result<(Vec<TaskSender>, StatsStreams)> {
-    let mut nodes: BTreeMap<&str, Vec<String>> = BTreeMap::new();
-    for (id, TaskSamples { task, .. }) in samples {
-        nodes.entry(&task.node_id).or_default().push(id.clone());
+    let mut nodes: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for (id, TaskSamples { task, .. }) in &*samples {
+        nodes.entry(task.node_id.clone()).or_default().push(id.clone());
     }
     if nodes.len() > MAX_QUERIED_NODES {
         let what = format!(
@@ -127,7 +137,7 @@ async fn open_streams(
         return Err(Failure::usage(what).hint("swarmctl stats SERVICE"));
     }
     let (mut all, mut streams) = (Vec::new(), Vec::new());
-    for task_ids in nodes.into_values() {
+    for (node, task_ids) in nodes {
         let task = task_ids[0].clone();
         let what = Some(What::Stats(v1::StatsRequest { task_ids }));
         let (outbound, queue) = new_request_stream(v1::BeginTaskStream { task, what }).await;
@@ -137,7 +147,10 @@ async fn open_streams(
                 all.push(outbound);
             }
             Err(status) if status.code() == tonic::Code::PermissionDenied => return Err(status.into()),
-            Err(status) => eprintln!("{}", status.message()),
+            Err(status) => {
+                eprintln!("{}", status.message());
+                samples.retain(|_, it| it.task.node_id != node);
+            }
         }
     }
     Ok((all, select_all(streams)))
@@ -209,4 +222,27 @@ fn process_row(process: v1::TaskProcess) -> Row {
         .column("TIME", "Time", format!("{minutes}:{seconds:02}"))
         .column("MEM", "Mem", format_memory(memory_bytes))
         .column("COMMAND", "Command", command)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_table_waits_a_limited_time_for_a_node_that_has_sent_nothing() {
+        let task = |id: &str| v1::Task { node_id: id.to_owned(), ..Default::default() };
+        let mut samples = ["a", "b"]
+            .map(|id| (id.to_owned(), TaskSamples { task: task(id), previous: None, latest: None }))
+            .into();
+        for id in ["a", "a", "b", "b"] {
+            assert!(
+                awaits_samples(&samples, Duration::ZERO) && !awaits_samples(&samples, FIRST_SAMPLES_TIMEOUT)
+            );
+            record_samples(
+                &mut samples,
+                vec![v1::TaskUsage { task_id: id.to_owned(), ..Default::default() }],
+            );
+        }
+        assert!(!awaits_samples(&samples, Duration::ZERO));
+    }
 }
