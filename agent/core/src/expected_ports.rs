@@ -7,7 +7,7 @@ use std::time::Duration;
 const MAX_WAIT: Duration = Duration::from_secs(60);
 /// The wait after the last change of the listeners, if the task listens on fewer ports than its predecessor.
 const REMOVED_PORT_WAIT: Duration = Duration::from_secs(20);
-/// The same wait if the task is healthy, or has opened another port for each missing one.
+/// The same wait if the task is healthy, listens on loopback, or has opened another port for each missing one.
 const CHANGED_PORT_WAIT: Duration = Duration::from_secs(5);
 /// Linux assigns ports from this number upwards to listeners that ask for any port.
 const FIRST_EPHEMERAL_PORT: u16 = 32_768;
@@ -20,6 +20,8 @@ pub(crate) struct ListenerProgress<'a> {
     pub age: Duration,
     pub unchanged_for: Duration,
     pub is_healthy: bool,
+    /// Whether the task has started its server, but only on a loopback address.
+    pub is_on_loopback: bool,
 }
 
 impl ListenerProgress<'_> {
@@ -32,9 +34,9 @@ impl ListenerProgress<'_> {
             && added.range(FIRST_EPHEMERAL_PORT..).count() >= missing.len()
         {
             Duration::ZERO
-        } else if self.listening.is_empty() {
+        } else if self.listening.is_empty() && !self.is_on_loopback {
             MAX_WAIT
-        } else if self.is_healthy || added.len() >= missing.len() {
+        } else if self.is_healthy || self.is_on_loopback || added.len() >= missing.len() {
             CHANGED_PORT_WAIT
         } else {
             REMOVED_PORT_WAIT
@@ -69,6 +71,7 @@ mod tests {
                     age: *age,
                     unchanged_for: *age,
                     is_healthy,
+                    is_on_loopback: false,
                 };
                 progress.awaited_port().is_none()
             };

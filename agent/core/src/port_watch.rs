@@ -157,7 +157,10 @@ impl PortWatch {
     pub fn record_listeners(&mut self, found: &Listeners, assignment: &Assignment, age: Duration) {
         let count = if assignment.reports_listeners { PortStatus::MAX_LISTENING_PORTS } else { 0 };
         let listening = found.reachable_ports.iter().copied().take(count).collect();
-        if self.status.listening_ports != listening {
+        let on_loopback =
+            !(&found.loopback_ports - &found.reachable_ports).is_disjoint(&assignment.expected_ports);
+        let was_on_loopback = std::mem::replace(&mut self.status.expected_on_loopback, on_loopback);
+        if self.status.listening_ports != listening || was_on_loopback != on_loopback {
             (self.status.listening_ports, self.listeners_changed_age) = (listening, age);
         }
     }
@@ -170,6 +173,7 @@ impl PortWatch {
             age: context.age,
             unchanged_for: context.age.saturating_sub(self.listeners_changed_age),
             is_healthy: context.is_healthy,
+            is_on_loopback: self.status.expected_on_loopback,
         };
         let awaited = progress.awaited_port().filter(|_| context.is_starting);
         self.has_awaited_expected = awaited.is_none();
@@ -240,6 +244,17 @@ mod tests {
     use swarm_model::{DesiredState, TaskId};
 
     use super::*;
+
+    #[test]
+    fn the_first_listener_of_the_first_replica_is_reported_soon() {
+        let mut assignment = crate::fake::test_assignment(TaskId::from_u128(1), DesiredState::Running);
+        assignment.reports_listeners = true;
+        for (slot, delay_ms) in [(1, 100), (2, 2_000)] {
+            assignment.slot = slot;
+            let delay = PortWatch::for_new_container().next_scan_delay(&assignment, Duration::from_secs(4));
+            assert_eq!(delay, Some(Duration::from_millis(delay_ms)));
+        }
+    }
 
     #[test]
     fn the_port_of_a_waking_service_is_found_soon_after_it_opens() {

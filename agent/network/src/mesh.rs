@@ -14,6 +14,8 @@ pub struct Mesh {
     pub ports: BTreeMap<(Protocol, u16), Vec<SocketAddrV4>>,
     /// The ports with session affinity: a client reaches the same backend through any node while that backend exists.
     pub affinity_ports: BTreeSet<(Protocol, u16)>,
+    /// The ports without backends whose new connections wait, for at most [`swarm_model::NetworkService::MAX_HOLD_TIME`].
+    pub held_ports: BTreeSet<(Protocol, u16)>,
     /// The sorted host addresses of the ports that are published only on specific addresses.
     pub host_ips: BTreeMap<(Protocol, u16), Vec<IpAddr>>,
     /// The nodes' public keys for encrypted tunnels, oldest first. A node without keys receives no encrypted traffic.

@@ -88,6 +88,8 @@ impl SessionAffinity {
 pub struct PortPolicy {
     pub traffic: TrafficPolicy,
     pub affinity: SessionAffinity,
+    /// Whether new connections wait for a backend, for at most [`crate::NetworkService::MAX_HOLD_TIME`].
+    pub is_held: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -63,6 +63,8 @@ pub struct PortStatus {
     pub listening_ports: BTreeSet<u16>,
     /// Whether the task is kept in the starting state only for its [`Assignment::expected_ports`].
     pub awaits_expected: bool,
+    /// Whether one of the expected ports has a listener only on a loopback address.
+    pub expected_on_loopback: bool,
 }
 
 impl PortStatus {

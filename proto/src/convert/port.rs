@@ -27,6 +27,7 @@ messages! {
         waived_ports as waived: named("container port"),
         listening_ports as listening: named("container port"),
         awaits_expected,
+        expected_on_loopback,
     }
     WaivablePorts { routes: named("container port"), published: named("container port") }
 }

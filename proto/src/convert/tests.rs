@@ -209,7 +209,7 @@ fn assignments_share_specs_on_the_wire() {
 #[test]
 fn a_mesh_delta_round_trips() {
     let (traffic, affinity) = (model::TrafficPolicy::LocalOnly, model::SessionAffinity::ClientIp);
-    let policy = model::PortPolicy { traffic, affinity };
+    let policy = model::PortPolicy { traffic, affinity, is_held: true };
     let delta = model::MeshDelta {
         base: Some(model::TableVersion { epoch: 1, number: 1 }),
         version: model::TableVersion { epoch: 1, number: 2 },

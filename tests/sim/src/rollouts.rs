@@ -70,6 +70,11 @@ impl Rollout<'_> {
                 self.release(Version { schema: 0, ..next }, StackState::RolledBack)?;
                 self.check_errors(ERROR_SECONDS[usize::from(shape.has_front)])
             }
+            SiteEvent::LoopbackRelease => {
+                self.release(Version { is_on_loopback: true, ..next }, StackState::RolledBack)?;
+                self.check_errors(ERROR_SECONDS[1])
+            }
+            SiteEvent::MaintenancePage => self.show_maintenance_page(next),
             SiteEvent::QuietBadRelease => self.fail_late(Version { schema: 0, ..next }),
             SiteEvent::CrashingRelease => self.fail_late(Version { crashes: true, ..next }),
             SiteEvent::Migration(migrator) => self.migrate(migrator, Version { schema: 2, ..next }),
@@ -90,6 +95,14 @@ impl Rollout<'_> {
     fn release_without_errors(&mut self, version: Version) -> Checked {
         self.release(version, StackState::Done)?;
         self.check_errors(0)
+    }
+
+    /// The page stays only behind a front end.
+    fn show_maintenance_page(&mut self, version: Version) -> Checked {
+        let expected = if self.shape.has_front { StackState::Done } else { StackState::RolledBack };
+        self.release(Version { schema: 0, ..version }, expected)?;
+        self.wait(30)?;
+        self.release(Version { number: 3, ..version }, StackState::Done)
     }
 
     fn drain(&mut self) -> Checked {

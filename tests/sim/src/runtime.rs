@@ -322,7 +322,7 @@ impl FakeRuntime {
             Behaviour::Crashes { port, .. } => found.reachable_ports = [port].into(),
             Behaviour::StopsListening if now.since(*since) >= Duration::from_secs(2) => {}
             Behaviour::StopsListening => found.reachable_ports = declared(),
-            Behaviour::ListensOnLoopback => found.loopback_ports = declared(),
+            Behaviour::ListensOnLoopback => found.loopback_ports = &declared() | &assignment.expected_ports,
             Behaviour::ExitsUnready { .. } | Behaviour::MissingImage | Behaviour::CannotStart => {}
             Behaviour::Serves
             | Behaviour::Exits { .. }

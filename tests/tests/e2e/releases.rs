@@ -1,8 +1,10 @@
 //! Tests bad releases on real containers, with a sample of the cases from the simulator's `tests/sim/src/releases.rs`.
 
+use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use swarm_model::NetworkService;
 use swarm_tests::e2e::{Cluster, Output, RouteClient, eventually, try_get};
 
 const SERVE: &str = "mkdir /w; echo ok > /w/index.html; exec httpd -f -h /w -p";
@@ -89,25 +91,12 @@ fn connections_wait_for_an_internal_task_and_the_verdict_waits_for_an_exec() {
         cluster.ctl_ok(&format!("up {flags} -p shop -f '{}'", file.display()));
     };
     let client = || RouteClient::http(cluster.address(1), "shop.test");
-    let failures_during = |action: &dyn Fn()| {
-        let is_over = AtomicBool::new(false);
-        std::thread::scope(|scope| {
-            let visitor = scope.spawn(|| {
-                let visits = (0..).take_while(|_| !is_over.load(Ordering::Relaxed));
-                let visits = visits.inspect(|_| std::thread::sleep(REQUEST_INTERVAL));
-                visits.filter(|_| !client().get("/cgi-bin/page").is_ok_and(|it| it.status == 200)).count()
-            });
-            let end = swarm_test_support::SetOnDrop(&is_over);
-            action();
-            drop(end);
-            visitor.join().expect("no panic")
-        })
-    };
+    let visit = || client().get("/cgi-bin/page").is_ok_and(|it| it.status == 200);
     up("1.0", "--monitor");
     client().wait("/cgi-bin/page");
-    assert_eq!(failures_during(&|| up("1.1", "--monitor")), 0);
+    assert_eq!(failures_during(visit, || up("1.1", "--monitor")), 0);
 
-    let failures = failures_during(&|| {
+    let failures = failures_during(visit, || {
         up("2.0", "");
         assert_eq!(cluster.ctl_ok("service ls").matches("1/1").count(), 2);
         cluster.ctl_ok("exec shop_front sleep 22");
@@ -120,6 +109,36 @@ fn connections_wait_for_an_internal_task_and_the_verdict_waits_for_an_exec() {
     assert!(failures > 8, "{failures}");
     cluster.ctl_ok("volume inspect data-1");
     cluster.finish();
+}
+
+#[test]
+fn connections_to_a_published_port_wait_while_its_only_task_is_replaced() {
+    let cluster = Cluster::start(2).with_busybox();
+    cluster.ctl_ok(&format!("service create --name web -p 8080:80 --stop-signal KILL --update-order stop-first --entrypoint sh busybox:1 -c 'sleep 2; {SERVE} 80'"));
+    let connect =
+        |node| TcpStream::connect_timeout(&cluster.endpoint(node, 8080).into(), NetworkService::MAX_HOLD_TIME);
+    let visit = || connect(1).and(connect(2)).is_ok();
+    eventually("the port is served", || {
+        try_get(cluster.endpoint(1, 8080)).and(try_get(cluster.endpoint(2, 8080)))
+    });
+    assert_eq!(failures_during(visit, || _ = cluster.ctl_ok("service update --force web")), 0);
+    cluster.ctl_ok("service scale web=0");
+    assert_eq!(connect(1).unwrap_err().kind(), std::io::ErrorKind::ConnectionRefused);
+    cluster.finish();
+}
+
+fn failures_during(visit: impl Fn() -> bool + Sync, action: impl FnOnce()) -> usize {
+    let is_over = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let visitor = scope.spawn(|| {
+            let visits = (0..).take_while(|_| !is_over.load(Ordering::Relaxed));
+            visits.inspect(|_| std::thread::sleep(REQUEST_INTERVAL)).filter(|_| !visit()).count()
+        });
+        let end = swarm_test_support::SetOnDrop(&is_over);
+        action();
+        drop(end);
+        visitor.join().expect("no panic")
+    })
 }
 
 impl Case {

@@ -55,3 +55,19 @@ impl SetChanges {
         }
     }
 }
+
+/// Deletes elements that may have expired. Deleting a missing element would fail, so each is added first.
+pub fn delete_expiring(
+    socket: &mut Socket,
+    table: &Table,
+    set: &'static str,
+    elements: &[Element],
+) -> Result<(), NetlinkError> {
+    if elements.is_empty() {
+        return Ok(());
+    }
+    let mut transaction = Transaction::new();
+    transaction.add_elements(table, set, elements);
+    transaction.delete_elements(table, set, elements);
+    transaction.commit(socket)
+}

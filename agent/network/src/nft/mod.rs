@@ -12,7 +12,7 @@ pub mod rule_builder;
 pub mod table;
 mod transaction;
 
-pub use changes::SetChanges;
+pub use changes::{SetChanges, delete_expiring};
 pub use table::{Chain, Element, Family, Field, Ownership, Set, SetValue, Table};
 pub use transaction::{Transaction, supports_persistent_tables};
 

@@ -10,6 +10,7 @@ use swarm_model::ClusterEncryption;
 use super::encrypted_link::EncryptedLink;
 use super::firewall_socket::FirewallSocket;
 use super::host_programs::HostPrograms;
+use super::port_keys::Port;
 use super::routing_entries::RoutingEntry;
 use super::ruleset::{self, DataPathParams, POOLED_GROUP, TASK_GROUP};
 use super::set_elements::{SetChanges, SetContents, family_of_set};
@@ -47,6 +48,8 @@ pub struct NetworkState {
     pub(super) supports_hashing: Option<bool>,
     /// The time at which to delete unanswered connections to recently removed backends, and those backends.
     pub(super) removed_backends: Option<(Instant, BTreeSet<SocketAddrV4>)>,
+    /// The ports that were added to the held set. They may have expired there.
+    pub(super) held_ports: BTreeSet<Port>,
     pub repair_count: u64,
 }
 
@@ -107,6 +110,7 @@ impl NetworkState {
             host_programs,
             supports_hashing: None,
             removed_backends: None,
+            held_ports: BTreeSet::new(),
             repair_count: 0,
         };
         state.reload()?;

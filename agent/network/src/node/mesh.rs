@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 use swarm_model::{MAX_BACKENDS, Protocol};
 
 use super::kernel_state::NetworkState;
-use super::port_keys::Port;
+use super::port_keys::{Port, port_element};
 use super::routing_entries::RoutingEntry;
-use super::ruleset::{self, AFFINITY_SLOT_COUNT, BACKENDS_MAP, NODES_SET};
+use super::ruleset::{self, AFFINITY_SLOT_COUNT, BACKENDS_MAP, HELD_SET, NODES_SET};
 use super::set_elements::SetChanges;
 use crate::backend_slots;
 use crate::conntrack::{self, StaleFlows};
 use crate::netlink::{Batch, IpFamily, NetlinkError};
-use crate::nft::{Ownership, Table, Transaction};
+use crate::nft::{Ownership, Table, Transaction, delete_expiring};
 use crate::{Mesh, MeshError};
 
 /// The longest time that a healthy backend needs to accept a connection. Clients resend a SYN after a second.
@@ -34,10 +34,22 @@ impl NetworkState {
         self.yield_occupied_ports(&mesh.ports, &mut changes);
         self.change_affinity(&mesh.affinity_ports, &mut changes)?;
         self.change_ports(&mesh.ports, &mut changes, &mut stale_flows);
+        let served = mesh.held_ports.iter().filter(|it| self.tables.ports.contains_key(it));
+        for port in served.filter(|it| self.held_ports.insert(**it)) {
+            changes.replace(HELD_SET, None, Some(port_element(*port)));
+        }
         self.commit(&changes)?;
+        self.release_ports(&mesh.held_ports)?;
         self.route_socket.execute(removals)?;
         self.delete_stale_flows(stale_flows);
         Ok(())
+    }
+
+    fn release_ports(&mut self, kept: &BTreeSet<Port>) -> Result<(), NetlinkError> {
+        let released: Vec<_> =
+            self.held_ports.extract_if(.., |it| !kept.contains(it)).map(port_element).collect();
+        delete_expiring(&mut self.netfilter_socket, &self.inet_table, HELD_SET, &released)
+            .or_else(|_| self.reload())
     }
 
     /// Limits ports to their host addresses and returns the conntrack entries to delete. A port whose addresses change

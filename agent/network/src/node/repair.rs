@@ -131,7 +131,7 @@ impl NetworkState {
         let mut wanted = SetChanges::from_contents(&self.tables).add;
         let tables = [&self.inet_table, &self.netdev_table];
         let sets = tables.into_iter().flat_map(|table| &table.sets);
-        for set in sets.filter(|set| set.value != SetValue::Dynamic) {
+        for set in sets.filter(|set| !matches!(set.value, SetValue::Dynamic | SetValue::Expiring(_))) {
             let wanted: BTreeSet<_> = wanted.remove(set.name).unwrap_or_default().into_iter().collect();
             let actual =
                 read::elements(&mut self.netfilter_socket, family_of_set(set.name), TABLE, set.name)?;

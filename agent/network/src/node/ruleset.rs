@@ -12,7 +12,7 @@
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use ipnet::{Ipv4Net, Ipv6Net};
-use swarm_model::ClusterEncryption;
+use swarm_model::{ClusterEncryption, NetworkService};
 
 use crate::address_plan::{AddressPlan, MARK_MASK, RETURN_MARK_FLAG};
 use crate::backend_slots::AFFINITY_SLOTS;
@@ -44,6 +44,8 @@ pub const PUBLISHED_MAP: &str = "published";
 pub const BACKENDS_MAP: &str = "backends";
 /// The set of published ports without backends.
 pub const UNSERVED_SET: &str = "unserved";
+/// The set of published ports whose new connections are dropped, so that clients retry until there is a backend.
+pub const HELD_SET: &str = "held";
 /// The set of this node's task addresses and ports that other nodes may reach.
 pub const TARGETS_SET: &str = "targets";
 /// Maps a host-mode port to a task's address and port.
@@ -234,6 +236,7 @@ fn inet_sets() -> Vec<Set> {
         set(PUBLISHED_MAP, &[Protocol, Port], SetValue::Verdict),
         set(BACKENDS_MAP, &[Protocol, Port, Index], SetValue::Fields(&[Ipv4, Port])),
         set(UNSERVED_SET, &[Protocol, Port], SetValue::None),
+        set(HELD_SET, &[Protocol, Port], SetValue::Expiring(NetworkService::MAX_HOLD_TIME)),
         set(TARGETS_SET, &[Ipv4, Protocol, Port], SetValue::None),
         set(HOST_PORTS_MAP, &[Protocol, Port], SetValue::Fields(&[Ipv4, Port])),
         set(PUBLISHED_KEYS, &[Protocol, Port], SetValue::None),
@@ -373,6 +376,7 @@ fn drop_untranslated(parameters: &DataPathParams, name: &str, hook: HookPoint) -
         parameters.restricted_port_rule().lacks_mark(DEV_PROXY_MARK).accept(),
         missed(PUBLISHED_KEYS),
         missed(HOST_PORT_KEYS),
+        missed(HELD_SET),
     ];
     Chain::base(name, "filter", hook, -1, rules)
 }

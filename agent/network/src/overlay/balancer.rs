@@ -112,14 +112,8 @@ impl Balancer {
     ) -> Result<(), NetlinkError> {
         let released = self.held_ports.extract_if(.., |it| subnet.contains(it.ip()) && !kept.contains(it));
         let released: Vec<Element> = released.map(|it| held_element(&it)).collect();
-        if released.is_empty() {
-            return Ok(());
-        }
-        // Deleting an expired element would fail, so it is added first.
-        let mut transaction = Transaction::new();
-        transaction.add_elements(&self.table, HELD_SET, &released);
-        transaction.delete_elements(&self.table, HELD_SET, &released);
-        transaction.commit(&mut self.netfilter_socket).or_else(|_| self.reload())
+        crate::nft::delete_expiring(&mut self.netfilter_socket, &self.table, HELD_SET, &released)
+            .or_else(|_| self.reload())
     }
 
     /// Removes the services outside `subnets`.

@@ -446,6 +446,7 @@ pub(super) fn program_mesh(data_path: Arc<DataPath>, mesh: Arc<Mesh>) {
             nodes: mesh.nodes.clone(),
             ports: mesh.ports.clone(),
             affinity_ports: by_client.map(|(port, _)| *port).collect(),
+            held_ports: mesh.policies.iter().filter(|(_, it)| it.is_held).map(|(port, _)| *port).collect(),
             host_ips: mesh.host_ips.clone(),
             tunnel_keys: mesh.tunnel_keys.clone(),
             rotate_keys_before: key_cutoff_secs,

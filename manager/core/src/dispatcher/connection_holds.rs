@@ -5,7 +5,8 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 use std::time::Duration;
 
 use swarm_model::{
-    Availability, DesiredState, NetworkId, NetworkService, Service, ServiceId, Task, TaskId, Timestamp,
+    Availability, DesiredState, HostPort, NetworkId, NetworkService, PortMode, Protocol, Service, ServiceId,
+    Task, TaskId, Timestamp,
 };
 
 use super::DrainGates;
@@ -35,10 +36,42 @@ pub(crate) struct ConnectionHolds(BTreeMap<TaskId, StoppedTask>);
 impl ConnectionHolds {
     /// Tracks a task that served until it was ordered to stop.
     pub fn track(&mut self, task: &Task, observed: &ObservedState, now: Timestamp) {
-        let ports = observed.usual_ports(task);
+        let mut ports = observed.usual_ports(task);
+        ports.extend(
+            observed
+                .tasks
+                .get(task.id)
+                .and_then(|it| it.status.ports.as_ref())
+                .into_iter()
+                .flat_map(|it| &it.open_ports),
+        );
         if !ports.is_empty() && self.0.len() < MAX_STOPPED_TASKS {
             self.0.insert(task.id, StoppedTask { ports, held_since: now, signalled_at: now });
         }
+    }
+
+    /// Returns the published ports to hold now. A stopped task never gets their connections again.
+    pub fn published_ports(
+        &self,
+        observed: &ObservedState,
+        store: &Store,
+        now: Timestamp,
+    ) -> BTreeSet<HostPort> {
+        let recent =
+            self.0.iter().filter(|(_, it)| now.since(it.signalled_at) < NetworkService::MAX_HOLD_TIME);
+        let services = recent.filter_map(|(id, stopped)| {
+            let task = store.task(*id)?;
+            let service = store.service(task.service).filter(|it| is_replaced(task, it, store))?;
+            (observed.serving.running_count(service.id) == 0).then_some((service, stopped))
+        });
+        let ports = services.flat_map(|(service, stopped)| {
+            service.ports.iter().filter(move |it| {
+                (it.mode, it.protocol) == (PortMode::Ingress, Protocol::Tcp)
+                    && stopped.ports.contains(&it.target)
+                    && !do_replacements_listen(service, it.target, observed, store)
+            })
+        });
+        ports.filter_map(|it| Some(HostPort { protocol: it.protocol, published: it.published? })).collect()
     }
 
     /// Returns the ports to hold now, and forgets the tasks that need no further hold.
@@ -120,7 +153,13 @@ fn is_replaced(task: &Task, service: &Service, store: &Store) -> bool {
 fn do_replacements_listen(service: &Service, port: u16, observed: &ObservedState, store: &Store) -> bool {
     let started = store.tasks_of_service(service.id).filter(|it| observed.serving.is_in_mesh(it.id));
     let mut statuses = started.filter_map(|it| observed.tasks.get(it.id)).peekable();
-    statuses.peek().is_some() && statuses.all(|it| it.status.listening_ports().any(|it| it == port))
+    statuses.peek().is_some()
+        && statuses.all(|it| {
+            it.status
+                .ports
+                .as_ref()
+                .is_some_and(|it| it.listening_ports.contains(&port) || it.open_ports.contains(&port))
+        })
 }
 
 /// Returns the task's address if clients know it as the service's. It becomes a virtual IP when the task has ended.

@@ -75,6 +75,8 @@ pub(crate) struct Mesh {
     starting_backends: BTreeSet<Ipv4Addr>,
     /// The TCP ports on which a task is a last resort, because it is ejected or its health check has started to fail.
     avoided_ports: BTreeMap<Ipv4Addr, BTreeSet<u16>>,
+    /// The ports whose new connections wait for a replacement task.
+    held_ports: BTreeSet<HostPort>,
     /// The sessions of older agents, which ignore a port's `host_ips` and would open it on all addresses.
     legacy_sessions: BTreeMap<NodeId, SessionId>,
     /// Whether sending has started. Until the running tasks are known, agents keep the previous leader's table.
@@ -98,6 +100,7 @@ impl Mesh {
             unhealthy_backends: BTreeSet::new(),
             starting_backends: BTreeSet::new(),
             avoided_ports: BTreeMap::new(),
+            held_ports: BTreeSet::new(),
             legacy_sessions: BTreeMap::new(),
             is_sending: false,
             next_send_at: Timestamp::ZERO,
@@ -155,7 +158,7 @@ impl Mesh {
             let number = HostPort { protocol: port.protocol, published };
             let target = port.backend_port();
             let backends = addresses.iter().map(|address| SocketAddrV4::new(*address, target)).collect();
-            let policy = PortPolicy { traffic: port.traffic, affinity };
+            let policy = PortPolicy { traffic: port.traffic, affinity, is_held: false };
             let host_ips = port.host_ips.clone();
             self.ports.insert(
                 number,
@@ -235,6 +238,11 @@ impl Mesh {
             self.update_ports(service, |_| true);
         }
         changed
+    }
+
+    pub fn set_held_ports(&mut self, ports: BTreeSet<HostPort>) {
+        self.held_ports.symmetric_difference(&ports).for_each(|it| self.table.mark_dirty(port_row(*it)));
+        self.held_ports = ports;
     }
 
     fn avoids_port(&self, address: Ipv4Addr, port: u16) -> bool {
@@ -497,8 +505,13 @@ impl Mesh {
             }
             MeshRow::PublishedPort(protocol, published) => {
                 let port = self.ports.get(&HostPort { protocol, published });
-                delta.ports.insert((protocol, published), port.map(|it| self.port_backends(protocol, it)));
-                let policy = port.map(|port| port.policy).filter(|policy| *policy != PortPolicy::default());
+                let is_held = self.held_ports.contains(&HostPort { protocol, published });
+                let backends =
+                    port.map(|it| if is_held { Vec::new() } else { self.port_backends(protocol, it) });
+                delta.ports.insert((protocol, published), backends);
+                let policy = port
+                    .map(|port| PortPolicy { is_held, ..port.policy })
+                    .filter(|policy| *policy != PortPolicy::default());
                 delta.policies.extend(policy.map(|policy| ((protocol, published), policy)));
                 if let Some(port) = port.filter(|port| !port.host_ips.is_empty()) {
                     delta.host_ips.insert((protocol, published), port.host_ips.clone());

@@ -228,6 +228,7 @@ impl Dispatcher {
             // No agent could learn about the replacement tasks until now, so the drain timeouts start again.
             self.drain_gates.restart_timeouts(cx.now);
         }
+        self.mesh.set_held_ports(self.connection_holds.published_ports(observed, store, cx.now));
         self.mesh.flush(cx.now, cx.effects);
         if self.mesh.is_sending() {
             self.flush_networks(observed, cx);

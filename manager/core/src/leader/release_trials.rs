@@ -232,6 +232,11 @@ fn has_silent_task(service: &Service, observed: &ObservedState, store: &Store) -
         task.revision == service.revision
             && !task.expected_ports.is_empty()
             && observed.usual_ports(task).is_empty()
+            && !observed
+                .tasks
+                .get(task.id)
+                .and_then(|it| it.status.ports.as_ref())
+                .is_some_and(|it| it.expected_on_loopback)
     })
 }
 
@@ -247,7 +252,12 @@ struct Release<'s> {
 fn side_evidence(releases: &[Release<'_>], observed: &ObservedState, store: &Store) -> SideEvidence {
     let mixed = releases.iter().filter(|it| !(it.is_paused || it.new.is_empty() || it.old.is_empty()));
     let responses = mixed.flat_map(|it| {
-        it.trial.fronts.values().map(|it| it.1).chain(version_responses(it.service, observed, store))
+        it.trial
+            .fronts
+            .values()
+            .map(|it| it.1)
+            .filter(|it| !it.new.is_unavailable)
+            .chain(version_responses(it.service, observed, store))
     });
     SideEvidence {
         responses: responses.collect(),

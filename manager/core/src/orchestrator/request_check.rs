@@ -118,7 +118,8 @@ pub(super) fn judge(
         ),
     };
     let period = FRONT_FAILURE_PERIODS[usize::from(target.service.replicas() > 1)];
-    for (name, responses) in trial.fronts.values() {
+    // Behind a front end, status 503 counts as a maintenance page.
+    for (name, responses) in trial.fronts.values().filter(|(_, it)| !it.new.is_unavailable) {
         verdict = verdict.max(check.compare(responses, Some(name), period, builder));
     }
     let is_untested = !spec.update.monitor.is_zero()

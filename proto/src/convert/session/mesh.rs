@@ -35,7 +35,11 @@ impl TryFrom<wire::MeshDelta> for model::MeshDelta {
         }
         for port in delta.ports {
             let key = (read(port.protocol)?, named(port.published, "published port")?);
-            let policy = model::PortPolicy { affinity: read(port.affinity)?, traffic: read(port.traffic)? };
+            let policy = model::PortPolicy {
+                affinity: read(port.affinity)?,
+                traffic: read(port.traffic)?,
+                is_held: port.is_held,
+            };
             if policy != model::PortPolicy::default() {
                 mesh.policies.insert(key, policy);
             }
@@ -64,6 +68,7 @@ impl From<&model::MeshDelta> for wire::MeshDelta {
                 backends: backends.as_ref().map_or_else(Vec::new, WireField::to_wire),
                 traffic: policy.traffic.to_wire(),
                 affinity: policy.affinity.to_wire(),
+                is_held: policy.is_held,
                 host_ips: delta.host_ips.get(port).map_or_else(Vec::new, WireField::to_wire),
             }
         });

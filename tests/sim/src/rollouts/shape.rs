@@ -27,6 +27,10 @@ pub enum SiteEvent {
     /// The new tasks listen only after the wait for their ports has ended.
     SlowStart,
     BadRelease,
+    /// The new tasks listen only on localhost.
+    LoopbackRelease,
+    /// The new version answers with 503 on purpose.
+    MaintenancePage,
     /// A bad release gets its first visitor after the deployment.
     QuietBadRelease,
     CrashingRelease,
@@ -71,6 +75,7 @@ pub struct Version {
     pub port: u16,
     pub warm_up_seconds: u64,
     pub crashes: bool,
+    pub is_on_loopback: bool,
     pub start_time: Duration,
     pub replicas: u32,
     pub database: u64,
@@ -100,10 +105,14 @@ impl Shape {
             Drain,
             ScaleDown,
             SlowStart,
+            LoopbackRelease,
+            MaintenancePage,
         ];
-        let (mut crash, has_front) = (rng.substream("leader"), pick(rng, "front", &[true, true, false]));
+        let (mut crash, event) = (rng.substream("leader"), pick(rng, "event", &events));
+        // With a route on the application, the generated releases cover a loopback listener.
+        let has_front = pick(rng, "front", &[true, true, false]) || event == LoopbackRelease;
         Self {
-            event: pick(rng, "event", &events),
+            event,
             has_front,
             keeps_connections: has_front && flip("keep-alive"),
             rebuilds_front: flip("rebuild"),
@@ -130,6 +139,7 @@ impl Shape {
             port: 8_000,
             warm_up_seconds: 0,
             crashes: false,
+            is_on_loopback: false,
             start_time: self.start_time,
             replicas,
             database: 1,
@@ -141,6 +151,8 @@ impl Shape {
         let listens = |port| Behaviour::Listens { port, after: version.start_time };
         let behaviour = if version.crashes {
             Behaviour::Crashes { port, after: Duration::from_secs(25) }
+        } else if version.is_on_loopback {
+            Behaviour::ListensOnLoopback
         } else {
             listens(port)
         };

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use swarm_model::{AgentMessage, Assignment, RequestStats, RouteTraffic, TaskId, Timestamp};
 
-use super::shape::{APP, DATABASE_PORT, MEMBERS, Shape};
+use super::shape::{APP, DATABASE_PORT, MEMBERS, Shape, SiteEvent};
 use crate::host::Host;
 use crate::rng::SimRng;
 use crate::streams::ToManager;
@@ -79,6 +79,8 @@ impl Visitors {
             std::mem::take(&mut self.waiting).into_iter().chain(self.are_present.then_some(world.now))
         {
             let (revision, attempt) = self.send(world).unwrap_or((0, Attempt::Held));
+            let is_page =
+                self.shape.event == SiteEvent::MaintenancePage && matches!(attempt, Attempt::Reached(_));
             let succeeds = match attempt {
                 Attempt::Held if world.now.since(arrived_at) < REQUEST_TIMEOUT => {
                     self.waiting.push(arrived_at);
@@ -90,7 +92,9 @@ impl Visitors {
                     variable(app, "SCHEMA=") == self.schema && age.as_secs() >= variable(app, "WARM_UP=")
                 }
             };
-            self.unreported.entry(revision).or_default().responses[if succeeds { 1 } else { 4 }] += 1;
+            let stats = self.unreported.entry(revision).or_default();
+            stats.responses[if succeeds { 1 } else { 4 }] += 1;
+            stats.unavailable += u64::from(is_page && !succeeds);
             if !succeeds {
                 self.seconds_with_errors.insert(world.now.since(world.start).as_secs());
                 self.disturbed_at = world.now;
