@@ -28,7 +28,7 @@ use crate::volumes::{VolumeLocks, VolumeStore};
 
 pub use fake::FakeExecutor;
 pub(crate) use local::run_command;
-pub use local::{LocalConfig, LocalExecutor, NetworkOptions, OpenLocalError};
+pub use local::{LocalConfig, LocalExecutor, NetworkOptions, OpenLocalError, is_disk_dead};
 
 const NO_FILES_MESSAGE: &str = "this node has no container files";
 

@@ -52,7 +52,7 @@ pub use builds::{BuildError, BuildEvent, BuildRequest, BuiltImage};
 pub use event_sender::EventSender;
 pub use executor::{
     EncryptedTunnels, Executor, FakeExecutor, IdleContainer, LocalConfig, LocalExecutor, LogLine, LogOptions,
-    LogReader, NetworkOptions, OpenLocalError,
+    LogReader, NetworkOptions, OpenLocalError, is_disk_dead,
 };
 pub use images::OpenImagesError;
 pub use manager_connections::{Managers, UnreachableError};

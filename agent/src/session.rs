@@ -296,6 +296,7 @@ async fn receive(
             | ManagerMessage::Networks(_)
             | ManagerMessage::Files(_)
             | ManagerMessage::Routes(_)
+            | ManagerMessage::LostTasks(_)
             | ManagerMessage::Volumes(_)
             | ManagerMessage::ShutdownResponse(_)
             | ManagerMessage::Heartbeat { .. }) => {

@@ -61,6 +61,7 @@ async fn perform(operations: Operations, records: Arc<CertificateRecords>, work:
             let query = if *queries_registry { QueryRegistry::Yes } else { QueryRegistry::No };
             resolve_tag(&operations, image, stack, query).await.unwrap_or(WorkResult::Done)
         }
+        Work::UpdateDns(update) => crate::certificates::update_addresses(update).await,
         Work::SendAlerts(batch) => {
             crate::alerts::send(batch).await.map_or(WorkResult::Done, WorkResult::AlertsSent)
         }

@@ -13,6 +13,8 @@ pub(crate) mod renewal_info;
 pub mod settings;
 mod transport;
 
+pub(crate) use dns::addresses::update_addresses;
+
 use std::sync::Arc;
 
 use swarm_manager_core::api::{CertificateView, RecordCertificate};

@@ -33,6 +33,19 @@ impl ServiceSize {
     }
 }
 
+impl crate::v1::SiteOutage {
+    fn sentence(&self) -> String {
+        let Self { service, hosts, seconds, cause, loss, fix } = self;
+        let site =
+            if hosts.is_empty() { service.clone() } else { format!("{} ({service})", hosts.join(", ")) };
+        let time = seconds.map_or("until the node returns".to_owned(), |it| format!("for up to {it} s"));
+        let details = [("Lost", loss), ("Fix", fix)].into_iter().filter(|(_, text)| !text.is_empty());
+        details.fold(format!("{site} stops {time}: {cause}"), |all, (name, text)| {
+            format!("{all}. {name}: {text}")
+        })
+    }
+}
+
 impl NodeCapacity {
     pub const COLUMNS: [&str; 5] = ["Node", "Memory", "In use", "Reserved", "Expected"];
 
@@ -48,8 +61,13 @@ impl NodeCapacity {
 
     /// Describes what the loss of the node would stop.
     pub fn loss_sentences(&self) -> impl Iterator<Item = String> {
-        let data = (!self.services_with_data.is_empty())
+        let data = (self.outages.is_empty() && !self.services_with_data.is_empty())
             .then(|| format!("{} would wait for the data on it", self.services_with_data.join(", ")));
-        self.shortfalls.iter().cloned().chain(data).map(|it| format!("Without {}, {it}.", self.name))
+        self.shortfalls
+            .iter()
+            .cloned()
+            .chain(data)
+            .chain(self.outages.iter().map(crate::v1::SiteOutage::sentence))
+            .map(|it| format!("Without {}, {it}.", self.name))
     }
 }

@@ -72,6 +72,9 @@ pub async fn adapt_stack(client: &Client, stack: &mut Stack) -> Result<()> {
     if stack.backup_schedules().next().is_some() {
         require_format(client, 14, "x-swarm.backup").await?;
     }
+    if stack.services.values().any(|it| stack.follows_data(&it.spec)) {
+        require_format(client, swarm_model::WarmGroup::FORMAT, "x-swarm.warm_copies").await?;
+    }
     for member in stack.services.values_mut() {
         member.spec.adapt_to_format(format).iter().for_each(|warning| eprintln!("warning: {warning}"));
         let has_flags =

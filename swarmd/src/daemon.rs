@@ -81,7 +81,9 @@ pub async fn run(args: NodeArgs) -> anyhow::Result<()> {
     }
     membership.abort();
     systemd::with_extended_timeout(async {
-        node.prepare_shutdown().await;
+        if outcome.is_ok() || !node.report_dead_disk().await {
+            node.prepare_shutdown().await;
+        }
         // A hung disk must not block a reboot. All acknowledged writes are already durable.
         if tokio::time::timeout(STOP_TIMEOUT, node.stop()).await.is_err() {
             warn!("timed out waiting for the node to shut down; exiting anyway");

@@ -430,6 +430,7 @@ impl AgentCore {
             .copied()
             .chain(awaited)
             .map(|entry| ImageRefKey::from(&entry.assignment.spec.container.image))
+            .chain(self.volumes.standby_images.iter().map(ImageRefKey::from))
             .collect()
     }
 

@@ -135,6 +135,8 @@ impl FakeNode {
             | Operation::SetHealthPort(_)
             | Operation::ServeRoutes(_)
             | Operation::PublishDownBackends(_)
+            | Operation::PullImages(_)
+            | Operation::ResetConnections(_)
             | Operation::CollectGarbage { .. } => {}
         }
     }

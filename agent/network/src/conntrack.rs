@@ -8,7 +8,7 @@
 //! Only the last four bytes of an IPv6 address are compared. They equal the same task's IPv4 address.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 
 use swarm_model::Protocol;
 
@@ -159,6 +159,16 @@ pub fn delete_untranslated(
     delete_entries(socket, &found)
 }
 
+/// Lists the TCP connections whose destination is translated.
+pub fn translated_connections(
+    socket: &mut Socket,
+    families: &[IpFamily],
+) -> Result<Vec<ConntrackEntry>, NetlinkError> {
+    let find =
+        DumpFilter { protocol: libc::IPPROTO_TCP, backend: None, status: Some((IPS_DST_NAT, IPS_DST_NAT)) };
+    list_entries(socket, families, &find, ConntrackEntry::is_translated)
+}
+
 struct DumpFilter {
     protocol: i32,
     backend: Option<SocketAddrV4>,
@@ -218,7 +228,7 @@ fn list_family(
     })
 }
 
-fn delete_entries(socket: &mut Socket, connections: &[ConntrackEntry]) -> Result<usize, NetlinkError> {
+pub fn delete_entries(socket: &mut Socket, connections: &[ConntrackEntry]) -> Result<usize, NetlinkError> {
     let mut batch = Batch::new();
     for connection in connections {
         let flags = 0;
@@ -249,14 +259,15 @@ const fn netfilter_header(family: IpFamily) -> [u8; 4] {
 }
 
 /// A conntrack entry, with the identifying attributes as the kernel reported them.
-struct ConntrackEntry {
+pub struct ConntrackEntry {
     family: IpFamily,
     original_tuple: Vec<u8>,
     id: Option<Vec<u8>>,
     zone: Option<u16>,
     status: u32,
-    original_destination: SocketAddrV4,
-    reply_source: SocketAddrV4,
+    pub original_source: SocketAddr,
+    pub original_destination: SocketAddr,
+    pub reply_source: SocketAddrV4,
 }
 
 impl ConntrackEntry {
@@ -275,24 +286,31 @@ impl ConntrackEntry {
             id: find(CTA_ID).map(|id| id.value.to_vec()),
             zone: zone.and_then(Attribute::be16),
             status: find(CTA_STATUS).and_then(Attribute::be32)?,
+            original_source: parse_endpoint(original, source, PROTO_SOURCE_PORT)?,
             original_destination: parse_endpoint(original, destination, PROTO_DESTINATION_PORT)?,
-            reply_source: parse_endpoint(find(TUPLE_REPLY)?.value, source, PROTO_SOURCE_PORT)?,
+            reply_source: as_ipv4(parse_endpoint(find(TUPLE_REPLY)?.value, source, PROTO_SOURCE_PORT)?),
         })
     }
 
     fn is_translated(&self) -> bool {
-        self.original_destination != self.reply_source
+        as_ipv4(self.original_destination) != self.reply_source
     }
 }
 
-fn parse_endpoint(tuple: &[u8], address: u16, port: u16) -> Option<SocketAddrV4> {
-    let address = match Attribute::find(Attribute::find(tuple, TUPLE_IP)?.value, address)?.ip()? {
+fn parse_endpoint(tuple: &[u8], address: u16, port: u16) -> Option<SocketAddr> {
+    let address = Attribute::find(Attribute::find(tuple, TUPLE_IP)?.value, address)?.ip()?;
+    let port = Attribute::find(Attribute::find(tuple, TUPLE_PROTO)?.value, port)?.be16()?;
+    Some(SocketAddr::new(address, port))
+}
+
+/// Reduces an IPv6 address to its last four bytes.
+pub fn as_ipv4(endpoint: SocketAddr) -> SocketAddrV4 {
+    let address = match endpoint.ip() {
         IpAddr::V4(address) => address,
         IpAddr::V6(address) => {
             let [.., a, b, c, d] = address.octets();
             Ipv4Addr::new(a, b, c, d)
         }
     };
-    let port = Attribute::find(Attribute::find(tuple, TUPLE_PROTO)?.value, port)?.be16()?;
-    Some(SocketAddrV4::new(address, port))
+    SocketAddrV4::new(address, endpoint.port())
 }

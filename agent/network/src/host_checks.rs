@@ -55,14 +55,17 @@ fn find_missing_parts(route: &mut Socket, netfilter: &mut Socket) -> Result<Vec<
     Ok(parts.into_iter().filter(|(lacks, _)| *lacks).map(|(_, text)| text.to_owned()).collect())
 }
 
-/// Returns this machine's IPv4 addresses, each with the name of its interface.
+/// Returns this machine's IPv4 addresses, each with the name of its interface. An address with the label `floating`
+/// moves between hosts. It has that name instead, so that it is never chosen as the address of an interface.
 pub fn host_addresses() -> Result<Vec<(String, Ipv4Addr)>, OpenError> {
+    const FLOATING_LABEL: &str = "floating";
     let mut socket = Socket::open(Subsystem::Route)?;
     let links = link::list(&mut socket)?;
+    let floating = address::list_labelled(&mut socket, FLOATING_LABEL)?;
     let named = address::list_addresses(&mut socket)?.into_iter().filter_map(|own| {
         let IpAddr::V4(address) = own.address.addr() else { return None };
         let link = links.iter().find(|link| link.index == own.interface)?;
-        Some((link.name.clone(), address))
+        Some((if floating.contains(&own) { FLOATING_LABEL } else { &link.name }.to_owned(), address))
     });
     Ok(named.collect())
 }

@@ -25,6 +25,7 @@ mod netns;
 mod nft;
 mod node;
 mod overlay;
+mod reset;
 mod shared_tables;
 mod sys;
 mod sysctl;

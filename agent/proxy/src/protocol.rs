@@ -82,6 +82,9 @@ pub struct Route {
     /// Whether the requests stay out of the access log.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unlogged: bool,
+    /// Requests wait while the data behind the route fails over, at most until this Unix time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub held_until_micros: Option<u64>,
 }
 
 impl Route {

@@ -31,6 +31,8 @@ mod storage;
 mod tasks;
 mod usage_meter;
 
+pub use disk_probe::is_disk_dead;
+
 use std::collections::BTreeSet;
 use std::fs::DirBuilder;
 use std::io;
@@ -268,9 +270,11 @@ impl Executor for LocalExecutor {
                 moves::send(storage, key, (to, node_index), max_rate_bytes, source);
             }
             Operation::HoldCopy { key, from } => warm_copies::receive_copy(storage, key, from),
-            Operation::RefreshCopy { key, to, node_index, epoch } => {
-                warm_copies::replicate(storage, key, (to, node_index), epoch);
+            Operation::RefreshCopy { key, to, node_index, epoch, others } => {
+                storage::replication::replicate(storage, (key, epoch), others, (to, node_index));
             }
+            Operation::PullImages(images) => warm_copies::pull_standby_images(node, images),
+            Operation::ResetConnections(tasks) => data_path::lost_tasks::reset_connections(data_path, tasks),
             Operation::FailOver(key) => warm_copies::promote_copy(storage, key),
             Operation::DropCopy(key) => warm_copies::drop_copy(storage, key),
             Operation::FinishSending(key) => moves::finish(&storage, &key),

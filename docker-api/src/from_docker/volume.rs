@@ -32,7 +32,15 @@ pub fn volume_request(body: docker::VolumeCreateRequest) -> Result<v1::CreateVol
         driver_options.clear();
     }
     let scope = v1::VolumeScope::Single.into();
-    Ok(v1::CreateVolumeRequest { name, labels, scope, warm_copies: 0, directory: None, driver_options })
+    Ok(v1::CreateVolumeRequest {
+        name,
+        labels,
+        scope,
+        warm_copies: 0,
+        max_lag: None,
+        directory: None,
+        driver_options,
+    })
 }
 
 /// Turns a volume mount into the bind or NFS mount that the options of Docker's `local` driver describe, if any.

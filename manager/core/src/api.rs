@@ -14,8 +14,8 @@ pub use crate::observed::node_health::ReportFreshness;
 pub use crate::observed::raft_membership::ManagerStatus;
 pub use crate::overview::{
     Activity, CapacityReport, ClusterOverview, ExcludedNodes, Explanation, Fact, NodeCapacity, NodeOverview,
-    OverviewView, Problem, Remedy, ServiceOverview, ServiceSize, ServiceSummary, ServiceUsage, SlotState,
-    Subject,
+    OverviewView, Problem, Remedy, ServiceOverview, ServiceSize, ServiceSummary, ServiceUsage, SiteOutage,
+    SlotState, Subject,
 };
 pub use crate::placement::{DrainData, DrainOutcome, RestorePlan, StackVolumeCounts};
 pub use crate::queries::*;

@@ -1,4 +1,4 @@
-//! Schedules the leader's background work: backups, certificates, alerts, followed tags and timeouts.
+//! Schedules the leader's background work: backups, certificates, DNS records, alerts, followed tags and timeouts.
 //!
 //! The core decides what starts, what is cancelled and when it is retried. The shell performs each [`Work`] and returns
 //! its result. The shell cancels all work when the leadership changes, and the next leader continues from the store.
@@ -6,6 +6,7 @@
 pub mod alerts;
 mod backups;
 mod certificates;
+mod dns_records;
 mod tags;
 mod timeouts;
 
@@ -16,6 +17,7 @@ use std::time::Duration;
 use swarm_model::{BackupSchedule, HostCertificate, ImageRef, Platform, Timestamp};
 
 pub use self::backups::BackupGroup;
+pub use self::dns_records::{DnsTarget, DnsUpdate};
 use crate::api::{AnyCommand, CertificateView, ClusterOverview, RecordBackup, RecordClusterBackup};
 use crate::store::{Store, StoreChange};
 use crate::views::LeaderView;
@@ -54,6 +56,7 @@ pub enum Work {
         queries_registry: bool,
     },
     SendAlerts(alerts::AlertBatch),
+    UpdateDns(DnsUpdate),
 }
 
 #[derive(Debug)]
@@ -73,6 +76,11 @@ pub enum WorkResult {
         platforms: Vec<Platform>,
     },
     AlertsSent(alerts::SentAlerts),
+    /// `blocked_for` is zero unless the provider's rate limit is exceeded.
+    DnsFailed {
+        reason: String,
+        blocked_for: Duration,
+    },
 }
 
 /// The running work, and the decisions that the event loop has yet to pass on.
@@ -123,6 +131,7 @@ pub(crate) struct BackgroundWork {
     alerts: alerts::Alerts,
     backups: backups::Backups,
     certificates: certificates::Certificates,
+    dns_records: dns_records::DnsRecords,
     tags: tags::Tags,
     timeouts: timeouts::Timeouts,
 }
@@ -148,6 +157,10 @@ impl BackgroundWork {
         self.is_current(store) && self.alerts.is_due(&self.queue, store, now)
     }
 
+    pub fn dns_failures(&self) -> &BTreeMap<String, String> {
+        &self.dns_records.failures
+    }
+
     fn is_current(&self, store: &Store) -> bool {
         self.queue.commands.is_empty() && store.applied_index() >= self.awaited_index
     }
@@ -157,6 +170,7 @@ impl BackgroundWork {
             overview.into_iter().for_each(|it| self.alerts.schedule(&mut self.queue, view, it, now));
             self.backups.schedule(&mut self.queue, view, now);
             self.certificates.schedule(&mut self.queue, view.store, now);
+            self.dns_records.schedule(&mut self.queue, view.observed, view.store, now);
             self.tags.schedule(&mut self.queue, view.store, now);
             self.queue.commands.extend(self.timeouts.expire(view.store, now));
         }
@@ -178,6 +192,10 @@ impl BackgroundWork {
                         .into(),
                 );
             }
+            (Work::UpdateDns(update), WorkResult::DnsFailed { reason, blocked_for }) => {
+                self.dns_records.record_failure(&update.name, reason, blocked_for, now)
+            }
+            (Work::UpdateDns(update), _) => drop(self.dns_records.failures.remove(&update.name)),
             (Work::Certify(_), _) => self.certificates.recheck(),
             (Work::PollRenewal(record), WorkResult::RenewalPolled { retry_after, is_due }) => {
                 self.certificates.record_poll(&record.host, retry_after, is_due, now);

@@ -8,6 +8,7 @@
 mod autoscalers;
 mod committed_changes;
 mod dispatch;
+mod failovers;
 mod faulty_nodes;
 mod node_liveness;
 mod plan;
@@ -69,6 +70,7 @@ pub(crate) struct Leader {
     pub background: BackgroundWork,
     stack_monitor: StackMonitor,
     release_monitor: ReleaseMonitor,
+    failovers_checked_at: Timestamp,
     timers: Timers,
 }
 
@@ -95,6 +97,7 @@ impl Leader {
             background: BackgroundWork::new(term),
             stack_monitor: StackMonitor::new(),
             release_monitor: ReleaseMonitor::default(),
+            failovers_checked_at: now,
             timers: Timers::new(config.sweep_interval, now),
         };
         for service in store.services() {
@@ -155,6 +158,9 @@ impl Leader {
             for task in unreported.into_iter().flat_map(|node| store.tasks_on_node(node)) {
                 self.refresh_serving(task.id, cx);
             }
+        }
+        if cx.now.since(self.failovers_checked_at) >= crate::observed::LIVENESS_CHECK_INTERVAL {
+            self.check_failovers(cx);
         }
         while let Some(timer) = self.timers.pop_due(cx.now) {
             match timer {

@@ -7,6 +7,7 @@
 pub(crate) mod autoscale_limits;
 pub(crate) mod ejections;
 mod facts;
+pub(crate) mod failovers;
 pub(crate) mod fleet;
 pub(crate) mod memory;
 mod memory_peaks;
@@ -26,9 +27,7 @@ pub(crate) mod volumes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use swarm_model::{
-    DesiredState, NodeId, ServiceId, ShutdownNotice, SnapshotVersion, Task, TaskState, Timestamp, Volume,
-};
+use swarm_model::{DesiredState, NodeId, ServiceId, ShutdownNotice, Task, TaskState, Timestamp};
 
 use crate::store::Store;
 use facts::NodeFacts;
@@ -56,6 +55,9 @@ pub(crate) struct ObservedState {
     pub memory: memory::ObservedMemory,
     pub autoscale_limits: autoscale_limits::AutoscaleLimits,
     pub volumes: ObservedVolumes,
+    pub failovers: failovers::Failovers,
+    /// Why the records of a DNS name could not be updated, by name.
+    pub dns_failures: BTreeMap<String, String>,
     pub node_facts: BTreeMap<NodeId, NodeFacts>,
     /// The number of restarts per service, of the same container or as a new task. Zero counts have no entry.
     pub restart_counts: BTreeMap<ServiceId, u64>,
@@ -72,12 +74,6 @@ impl ObservedState {
             Some(ShutdownNotice::Shutdown | ShutdownNotice::Leave) => true,
             Some(ShutdownNotice::Restart) | None => false,
         }
-    }
-
-    /// Returns the snapshot version and node of the volume's newest standby copy on a connected node.
-    pub fn newest_warm_copy(&self, volume: &Volume) -> Option<(SnapshotVersion, NodeId)> {
-        let copies = volume.active_copies().filter(|(node, _)| self.fleet.session(*node).is_some());
-        copies.filter_map(|(node, id)| Some((self.volumes.copy_snapshot(volume, node, id)?, node))).max()
     }
 
     /// Returns the ports on which a task listens, or was expected to listen if it has never run.

@@ -15,11 +15,13 @@ mod certificates;
 mod cluster;
 mod ejections;
 mod explain;
+mod failovers;
 mod faults;
 mod headline;
 mod identity;
 mod lifecycle;
 mod node_choice;
+mod node_loss;
 mod nodes;
 mod notices;
 mod outage;
@@ -49,6 +51,7 @@ use crate::store::Store;
 use crate::views::{Change, LeaderView, ObjectId};
 pub use capacity::{CapacityReport, NodeCapacity, ServiceSize};
 pub(crate) use certificates::FOREIGN_SECRET_FAILURE;
+pub use node_loss::SiteOutage;
 use problems::ProblemSet;
 use recent_changes::RecentChanges;
 pub(crate) use route_auth::auth_failure;
@@ -202,6 +205,7 @@ impl OverviewCache {
                 .nodes()
                 .filter_map(|node| notices::nearly_full_notice(view, node, now))
                 .chain(ejections::ejection_notices(view))
+                .chain(failovers::failover_notices(view, now))
                 .collect(),
             rollbacks: rollbacks::recent_rollbacks(view.store, now),
             activities,

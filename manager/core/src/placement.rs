@@ -12,6 +12,8 @@ pub(crate) use destinations::MovePlanner;
 pub use destinations::{DrainData, DrainOutcome, RestorePlan};
 pub(crate) use movable::{can_move, replacement_obstacle};
 pub(crate) use plan_state::{AwaitedAddress, PlanState};
-pub(crate) use request::{host_ports, network_full_message, placement_request, with_group_constraints};
+pub(crate) use request::{
+    host_ports, network_full_message, placement_order, placement_request, with_group_constraints,
+};
 pub use stack_data::StackVolumeCounts;
 pub(crate) use trial::{Shortfall, ShortfallCause, TrialPlacement};

@@ -209,6 +209,7 @@ impl SalvagedState {
             SoleManager::Existing(id) => (*id, Vec::new()),
             SoleManager::New(new) => {
                 let mut actions = vec![Action::CreateNode(Box::new(self.new_manager_node(new, now)?))];
+                self.store.pause_dns_updates();
                 let writers = self.store.mark_owners_unverified().into_iter();
                 actions
                     .extend(writers.map(|task| Action::SetDesired { task, desired: DesiredState::Shutdown }));

@@ -55,4 +55,5 @@ pub use stored_object::{ObjectKey, StoredObject};
 pub(crate) use tables::checkpoint_time;
 pub use tables::first_raft_id;
 pub use tombstones::RemovedNodes;
+pub(crate) use volumes::CopyGroup;
 pub(crate) use volumes::{VolumeLocation, volumes_of_slot};

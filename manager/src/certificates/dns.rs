@@ -1,8 +1,9 @@
-//! Creates and deletes the TXT records of DNS-01 challenges at the cluster's DNS provider.
+//! Creates and deletes the TXT records of DNS-01 challenges, and address records, at the cluster's DNS provider.
 //!
 //! Names are in lower case and have no final dot. Only single values are added and deleted, because `example.com` and
 //! `*.example.com` share a record name. No error contains a credential.
 
+pub(super) mod addresses;
 mod cloudflare;
 mod credentials;
 mod query;
@@ -64,6 +65,8 @@ pub(super) enum DnsError {
     CloudflareRateLimit,
     #[error("timed out waiting for the DNS provider")]
     TimedOut,
+    #[error("{0}")]
+    Refused(String),
 }
 
 pub(super) struct DnsProvider {

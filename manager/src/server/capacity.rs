@@ -1,6 +1,6 @@
 //! Converts capacity reports to wire types.
 
-use swarm_manager_core::api::{CapacityReport, NodeCapacity, ServiceSize};
+use swarm_manager_core::api::{CapacityReport, NodeCapacity, ServiceSize, SiteOutage};
 use swarm_proto::v1;
 
 pub fn wire_report(
@@ -32,7 +32,16 @@ fn wire_service(size: ServiceSize) -> v1::ServiceSize {
 }
 
 fn wire_node(node: NodeCapacity) -> v1::NodeCapacity {
+    let outage = |SiteOutage { service, hosts, seconds, cause, loss, fix }| v1::SiteOutage {
+        service,
+        hosts,
+        seconds,
+        cause,
+        loss,
+        fix,
+    };
     v1::NodeCapacity {
+        outages: node.outages.into_iter().map(outage).collect(),
         id: node.id.to_string(),
         name: node.name,
         total_bytes: node.total_bytes,

@@ -28,7 +28,7 @@ use crate::keys::{ParseUnlockKeyError, UnlockKey};
 use crate::operations::Operations;
 
 fn proxy_command(request: v1::SetProxyRequest) -> Result<SetProxy, String> {
-    let v1::SetProxyRequest { trusted_proxies, proxy_protocol, ports, constraints } = request;
+    let v1::SetProxyRequest { trusted_proxies, proxy_protocol, ports, constraints, dns_names } = request;
     let port =
         |port: u32| u16::try_from(port).map_err(|_| format!("invalid port {port}: must be at most 65535"));
     let constraint = |text: &String| Constraint::parse(text).map_err(|error| error.to_string());
@@ -37,6 +37,7 @@ fn proxy_command(request: v1::SetProxyRequest) -> Result<SetProxy, String> {
             .map(|it| ProxySettings::parse_trusted_proxies(&it.items))
             .transpose()?,
         proxy_protocol,
+        dns_names: dns_names.map(|it| it.items),
         ports: ports.map(|it| Ok::<_, String>([port(it.http)?, port(it.https)?])).transpose()?,
         constraints: constraints.map(|it| it.items.iter().map(constraint).collect()).transpose()?,
     })

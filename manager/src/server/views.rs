@@ -47,6 +47,7 @@ pub fn wire_cluster(view: &ClusterView) -> v1::Cluster {
         .unwrap_or(u64::MAX),
         alert_webhook_origin: cluster.alert_webhook.as_ref().map(webhook::origin).unwrap_or_default(),
         proxy_options: Some((&cluster.proxy.options).into()),
+        dns_names: cluster.proxy.dns_names.iter().cloned().collect(),
         proxy_constraints: cluster.proxy.constraints.iter().map(ToString::to_string).collect(),
         privileges: cluster.privileges.to_wire(),
         data_port: cluster.data_port.0.into(),
@@ -147,6 +148,7 @@ pub fn wire_volume(view: &VolumeView) -> v1::Volume {
         move_failure: volume.move_failure.clone().unwrap_or_default(),
         warm_copies: volume.warm_copies,
         warm: view.warm_copies.iter().map(wire_warm_copy).collect(),
+        max_lag: volume.warm_group.as_ref().and_then(|it| it.max_lag.as_micros().try_into().ok()),
         warm_problem: view.warm_copy_problem.clone(),
         take_over: volume.failover.map(|it| v1::TakeOver {
             from_hostname: view.failed_over_from.clone(),

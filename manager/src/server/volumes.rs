@@ -24,7 +24,9 @@ impl Volumes for Operations {
     async fn create(&self, request: Request<v1::CreateVolumeRequest>) -> Reply<v1::Volume> {
         let (by, mut request) = split_principal(request)?;
         let driver_options = std::mem::take(&mut request.driver_options);
-        let VolumeSpec { name, labels, scope, warm_copies, host_path: None } = volume_spec(request)? else {
+        let VolumeSpec { name, labels, scope, warm_copies, max_lag: _, host_path: None } =
+            volume_spec(request)?
+        else {
             return Err(Status::invalid_argument(
                 "a host path is not supported in Volumes.Create; use Volumes.SetDirectory",
             ));
@@ -226,12 +228,20 @@ impl Volumes for Operations {
 pub(super) fn volume_spec(request: v1::CreateVolumeRequest) -> Result<VolumeSpec, Status> {
     let scope = VolumeScope::from_wire(request.scope, "scope")
         .map_err(|_| Status::invalid_argument("the request has no volume scope (single or per-node)"))?;
-    let v1::CreateVolumeRequest { name, labels, warm_copies, directory, driver_options, .. } = request;
+    let v1::CreateVolumeRequest { name, labels, warm_copies, max_lag, directory, driver_options, .. } =
+        request;
     if !driver_options.is_empty() {
         return Err(Status::invalid_argument("driver options are not supported for a stack's volume"));
     }
     let directory = directory.map(TryInto::try_into).transpose().map_err(from_convert_error)?;
-    Ok(VolumeSpec { name, labels, scope, warm_copies, host_path: directory })
+    Ok(VolumeSpec {
+        name,
+        labels,
+        scope,
+        warm_copies,
+        max_lag: max_lag.map(std::time::Duration::from_micros),
+        host_path: directory,
+    })
 }
 
 pub(super) fn undo_options(undo: Option<v1::UndoOptions>) -> Result<UndoOptions, Status> {

@@ -139,3 +139,41 @@ async fn a_bound_account_is_created_once_and_renews_when_the_ca_suggests() {
     assert_eq!([NEW_ACCOUNT, ISSUED].map(|it| peers.count_in_log(it)), [1, 3]);
     cluster.manager.stop().await;
 }
+
+#[tokio::test]
+async fn address_records_follow_the_nodes_and_foreign_ones_stay() {
+    let Some(peers) = Peers::start(false).await else { return };
+    let cluster =
+        cluster_with(&peers, dns(peers.credentials(TSIG_SECRET).replace("=shop.test", "=test"))).await;
+    let _agents = [cluster.agent("a").await, cluster.agent("b").await];
+    let update = async |name: &str, addresses: &str, availability: v1::NodeAvailability| {
+        let mut nodes = v1::nodes_client::NodesClient::new(cluster.operator.clone());
+        let node = nodes.get(v1::GetNodeRequest { node: name.to_owned() }).await.unwrap().into_inner();
+        let labels = [("swarm.public-address".to_owned(), addresses.to_owned())].into();
+        let spec = Some(v1::NodeSpec { labels, availability: availability.into(), ..node.spec.unwrap() });
+        nodes
+            .update(v1::UpdateNodeRequest { node_id: node.id, version: node.meta.unwrap().version, spec })
+            .await
+            .unwrap();
+    };
+    let await_records = async |expected: &str| {
+        eventually(|| async {
+            ["shop.test", "*.app.test"].iter().all(|it| peers.addresses(it) == expected).then_some(())
+        })
+        .await
+    };
+    update("a", "192.0.2.1,2001:db8::1", v1::NodeAvailability::Active).await;
+    update("b", "192.0.2.2,2001:db8::2", v1::NodeAvailability::Active).await;
+    let items = ["Shop.test.", "*.app.test", "ns.test", "alias.shop.test"].map(str::to_owned).into();
+    let request =
+        v1::SetProxyRequest { dns_names: Some(v1::set_proxy_request::List { items }), ..Default::default() };
+    v1::clusters_client::ClustersClient::new(cluster.operator.clone()).set_proxy(request).await.unwrap();
+    await_records("192.0.2.1 192.0.2.2 2001:db8::1 2001:db8::2").await;
+    eventually(|| async {
+        (peers.txt_values().concat().matches("swarm-cluster=").count() == 2).then_some(())
+    })
+    .await;
+    update("a", "192.0.2.9", v1::NodeAvailability::Drain).await;
+    await_records("192.0.2.2 2001:db8::2").await;
+    assert_eq!([peers.addresses("ns.test"), peers.addresses("alias.shop.test")], ["127.0.0.1", ""]);
+}

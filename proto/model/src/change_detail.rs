@@ -74,6 +74,7 @@ pub enum ChangeDetail {
     MoveFinished { node: String },
     MoveAborted { reason: String },
     FailedOver { node: String },
+    FailedOverWithLoss { node: String, old_nodes: Vec<String>, lost: crate::LostWrites },
     Unmounted { service: String, target: String },
     VolumeRemoved { nodes: Vec<String> },
 }
@@ -205,6 +206,10 @@ impl fmt::Display for ChangeDetail {
             Self::MoveFinished { node } => write!(f, "moved to {node}"),
             Self::MoveAborted { reason } => write!(f, "move aborted: {reason}"),
             Self::FailedOver { node } => write!(f, "failover to the warm (standby) copy on {node}"),
+            Self::FailedOverWithLoss { node, old_nodes, lost } => {
+                write!(f, "failover to the warm (standby) copy on {node}; {lost}")?;
+                old_nodes.iter().try_for_each(|it| write!(f, "; {it} has an old copy"))
+            }
             Self::Unmounted { service, target } => write!(f, "last mounted by {service} at {target}"),
             Self::VolumeRemoved { nodes } if nodes.is_empty() => f.write_str("the volume had no data"),
             Self::VolumeRemoved { nodes } => write!(f, "deleting the data on {}", nodes.join(", ")),

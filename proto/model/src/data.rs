@@ -53,6 +53,11 @@ impl ServiceSpec {
         matches!(self.on_node_loss(), OnNodeLoss::Fence | OnNodeLoss::Warm)
     }
 
+    /// Whether a new version of the service may migrate data that outlives it.
+    pub fn has_local_data(&self) -> bool {
+        self.keeps_data() || self.on_node_loss() == OnNodeLoss::Warm
+    }
+
     /// Whether each slot is pinned to the node that has its data.
     pub fn keeps_data(&self) -> bool {
         let is_global = self.mode.is_global();

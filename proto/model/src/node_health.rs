@@ -51,9 +51,20 @@ pub enum FaultScope {
     Node,
     /// The node serves requests badly, so its tasks get traffic only as a last resort.
     Backends,
+    /// Like `Backends`, for a disk that hangs or rejects writes although it is neither busy nor full.
+    DeadDisk {
+        has_containers: bool,
+        has_volumes: bool,
+    },
     /// The fault affects only traffic to the node with this index.
     Peer(u16),
     Task(TaskId),
+}
+
+impl FaultScope {
+    pub fn affects_backends(self) -> bool {
+        matches!(self, Self::Backends | Self::DeadDisk { .. })
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

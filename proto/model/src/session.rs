@@ -158,6 +158,8 @@ pub enum ManagerMessage {
     /// Instructs the agent to open a stream, because an operator requested access to a task on this node.
     OpenTaskStream(TaskStreamCall),
     Volumes(VolumeOrders),
+    /// Requests a reset of the connections to these tasks. Sent only to agents of [`crate::LostTask::FORMAT`].
+    LostTasks(Vec<crate::LostTask>),
 }
 
 /// The complete set of a node's volume operations. The node stops any operation that is not listed.
@@ -170,6 +172,8 @@ pub struct VolumeOrders {
     pub deletions: BTreeMap<String, u64>,
     /// The deletions whose data goes to the trash.
     pub trash: BTreeMap<String, crate::TrashMetadata>,
+    /// The images of the services that would fail over to this node.
+    pub standby_images: Vec<crate::ImageRef>,
 }
 
 /// Identifies an operator's stream (e.g. `exec`), and the manager that waits for the agent to connect it.

@@ -85,6 +85,9 @@ pub struct VolumeSpec {
     pub scope: VolumeScope,
     /// The desired number of warm copies: replicas on other nodes that are a few seconds old.
     pub warm_copies: u32,
+    /// If set, `warm_copies` also applies to an existing volume, which joins the stack's [`crate::WarmGroup`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_lag: Option<std::time::Duration>,
     /// The host path that should back the volume. Revisions omit it, so a rollback never restores an older path.
     #[serde(skip)]
     pub host_path: Option<crate::VolumeHostPath>,

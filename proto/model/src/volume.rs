@@ -71,6 +71,9 @@ pub struct Volume {
     /// Whether the volume has an owner only because of tasks whose containers never started.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unwritten: bool,
+    /// Set while a Compose file's warm copies apply to the volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warm_group: Option<crate::WarmGroup>,
 }
 
 /// A replica of a volume on another node, a few seconds behind the original.
@@ -129,6 +132,7 @@ impl Volume {
             host_path_since: None,
             pending_trash: BTreeMap::new(),
             is_unwritten: false,
+            warm_group: None,
         }
     }
 
@@ -216,6 +220,8 @@ pub enum MoveOrder {
         to: NodeId,
         node_index: u16,
         epoch: u64,
+        /// The other copies of the volume's group on that node, with their volumes' epochs. They get no order of their own.
+        others: BTreeMap<MoveKey, u64>,
     },
     /// Replace the volume with this node's warm copy.
     Failover,

@@ -131,6 +131,7 @@ impl Entry<ServiceId, Option<Arc<model::RoutedService>>> for wire::RoutedService
             can_sleep: self.can_sleep,
             lifecycle: super::lifecycle::read(self.lifecycle, false, false),
             is_unlogged: self.is_unlogged,
+            held_until: read(self.held_until)?,
         };
         let is_present = !(row.routes.is_empty() && row.auth_backends.is_empty());
         Ok((read(self.service_id)?, is_present.then(|| Arc::new(row))))
@@ -151,6 +152,7 @@ impl Entry<ServiceId, Option<Arc<model::RoutedService>>> for wire::RoutedService
             can_sleep: row.can_sleep,
             lifecycle: row.lifecycle.to_wire(),
             is_unlogged: row.is_unlogged,
+            held_until: row.held_until.to_wire(),
         }
     }
 }

@@ -27,7 +27,7 @@ pub use receiver::{ReceiveError, incoming_dir_name, receive, remove_stale_copies
 
 mod warm_copy;
 pub use warm_copy::{
-    delete_copies, delete_warm_copy, promote_warm_copy, receive_warm_copy, warm_copy_snapshot,
+    CopySnapshot, delete_copies, delete_warm_copy, promote_warm_copy, receive_warm_copy, warm_copy_snapshot,
 };
 
 mod local_copy;

@@ -3,7 +3,8 @@
 //!
 //! A message is its length (four bytes, little-endian) and a MessagePack value of a type declared here, with fields in
 //! order. Only [`CopyMessage::Data`] is followed by raw bytes. The sender waits for a [`CopyResponse`] after `Start`,
-//! `Reuse`, `Check`, `EndRound`, `EndInterval` and `Commit`. After a failure, the receiver ignores messages until it
+//! `Reuse`, `Check`, `EndRound`, `EndInterval`, `PrepareInterval`, `CommitGroup` and `Commit`.
+//! After a failure, the receiver ignores messages until it
 //! can report the error in such a response.
 //!
 //! This is version 2. A change that an older receiver would misinterpret must raise [`VERSION`].
@@ -103,6 +104,10 @@ pub enum CopyMessage {
         #[serde(rename = "moment")]
         snapshot: SnapshotId,
     },
+    /// Like `EndInterval`, for one volume of a group. The copy stays unchanged until `CommitGroup`.
+    PrepareInterval { snapshot: SnapshotId },
+    /// Advances the `count` copies that have prepared a snapshot of this time, or none of them.
+    CommitGroup { at_micros: u64, count: usize },
 }
 
 /// Identifies a snapshot of a volume. A greater value is newer.

@@ -84,6 +84,8 @@ pub fn needs_response(message: &CopyMessage) -> bool {
         | CopyMessage::Check
         | CopyMessage::EndRound
         | CopyMessage::Commit
+        | CopyMessage::PrepareInterval { .. }
+        | CopyMessage::CommitGroup { .. }
         | CopyMessage::EndInterval { .. } => true,
         CopyMessage::Remove { .. }
         | CopyMessage::Stash { .. }
@@ -126,7 +128,9 @@ pub fn apply_message(copy: &mut PartialCopy, message: CopyMessage, data: &[u8]) 
                 .map_err(|error| format!("cannot sync the received volume data to disk: {error}"));
         }
         CopyMessage::Commit => return copy.commit(),
-        CopyMessage::EndInterval { .. } => {
+        CopyMessage::EndInterval { .. }
+        | CopyMessage::PrepareInterval { .. }
+        | CopyMessage::CommitGroup { .. } => {
             return Err("protocol error: received an update for a standby copy during a one-time volume \
                  transfer"
                 .to_owned());

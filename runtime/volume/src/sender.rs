@@ -225,6 +225,21 @@ impl<S: Read + Write> Sender<S> {
         )
     }
 
+    /// Like [`Sender::end_interval`], but the copy advances only with [`Sender::commit_group`].
+    pub fn prepare_interval(&mut self, snapshot: SnapshotId) -> Result<(), SendError> {
+        self.request_ack(&CopyMessage::PrepareInterval { snapshot })
+    }
+
+    /// Call this on each of the `count` senders that have prepared a snapshot of this time. The first call decides for all.
+    pub fn commit_group(&mut self, at_micros: u64, count: usize) -> Result<(), SendError> {
+        self.request_ack(&CopyMessage::CommitGroup { at_micros, count })
+    }
+
+    /// Keeps the receiver from timing out between two rounds.
+    pub fn keep_alive(&mut self) -> Result<(), SendError> {
+        self.request_ack(&CopyMessage::Check)
+    }
+
     /// Copies the remaining changes after all writers have stopped, and fails if a file is still being written.
     /// Afterwards the copy equals the volume and is on the receiver's disk.
     pub fn run_last_round(&mut self) -> Result<RoundStats, SendError> {

@@ -4,11 +4,15 @@
 //! VOLUMES/NAME.held-ID/volume   the copy
 //!                      moment   the snapshot that the copy represents; absent until the first interval ends
 //!                      log/     incoming changes, one file per round; discarded unless renamed to next/
+//!                      ready/   a complete interval that awaits the other volumes of its group
 //!                      next/    a complete interval with its snapshot; applied now or after a restart
 //! ```
 //!
 //! After its first interval, the copy therefore stays consistent across any interruption, and also while a new sender
 //! compares it with the volume.
+
+mod group;
+mod snapshot_file;
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -28,6 +32,8 @@ use crate::receiver::{
     ReceiveError, apply_message, connection_error, hashes_response, needs_response, read_payload,
 };
 use crate::tree;
+pub use group::CopySnapshot;
+use snapshot_file::{read_snapshot, sync_directory, write_snapshot};
 
 /// The separators between a volume's name and a copy's ID: for the copy, and for the volume that it replaced.
 const COPY_INFIX: &str = ".held-";
@@ -45,13 +51,13 @@ pub fn warm_copy_snapshot(to: Destination<'_>) -> io::Result<Option<SnapshotId>>
 }
 
 /// Receives intervals into the warm copy with the ID `to.id`, and blocks until the connection ends. Calls `on_snapshot`
-/// with the existing snapshot, if any, and then with each new one.
+/// with the existing snapshot, if any, and then with each new one, also of the other copies in its group.
 ///
 /// Always ends with an error. The copy then represents the last reported snapshot.
 pub fn receive_warm_copy(
     stream: impl io::Read + io::Write,
     to: Destination<'_>,
-    mut on_snapshot: impl FnMut(SnapshotId),
+    mut on_snapshot: impl FnMut(CopySnapshot),
 ) -> Result<(), ReceiveError> {
     let mut wire = MessageStream::new(stream);
     let mut warm_copy =
@@ -62,7 +68,8 @@ pub fn receive_warm_copy(
             && warm_copy.snapshot != reported
         {
             reported = warm_copy.snapshot;
-            reported.into_iter().for_each(&mut on_snapshot);
+            let own = |snapshot| CopySnapshot { volume: to.name.to_owned(), id: to.id.to_owned(), snapshot };
+            reported.into_iter().map(own).for_each(&mut on_snapshot);
         }
         let message = wire.receive().map_err(connection_error)?;
         let data = read_payload(&message, &mut wire, &mut buffer)?;
@@ -74,6 +81,7 @@ pub fn receive_warm_copy(
         if let Err(reason) = &response {
             warm_copy = Err(reason.clone());
         }
+        warm_copy.iter_mut().flat_map(|it| it.committed.drain(..)).for_each(&mut on_snapshot);
         if !asked {
             continue;
         }
@@ -150,6 +158,8 @@ struct WarmCopy<'a> {
     /// The volume's size, as the sender reported it at the start.
     volume_bytes: u64,
     has_pending_interval: bool,
+    /// The copies that the last message has advanced. Their own connections may never learn of it.
+    committed: Vec<CopySnapshot>,
 }
 
 enum CopyStage {
@@ -169,9 +179,17 @@ impl<'a> WarmCopy<'a> {
             fs::rename(promoted, volume)?;
         }
         remove_tree(path.join(LOG_DIRECTORY))?;
+        group::recover(destination.directory, &path)?;
         let stage = CopyStage::Incremental { rounds: 0, log: None };
-        let mut warm_copy =
-            Self { destination, path, snapshot: None, stage, volume_bytes: 0, has_pending_interval: false };
+        let mut warm_copy = Self {
+            destination,
+            path,
+            snapshot: None,
+            stage,
+            volume_bytes: 0,
+            has_pending_interval: false,
+            committed: Vec::new(),
+        };
         if warm_copy.path.join(PENDING_LOG_DIRECTORY).exists()
             && let Err(error) = warm_copy.apply_interval(true)
         {
@@ -210,6 +228,12 @@ impl<'a> WarmCopy<'a> {
             (CopyStage::Initial(None), _) => {
                 return Err("protocol error: the source node did not send the volume size first".to_owned());
             }
+            (_, CopyMessage::PrepareInterval { snapshot }) => {
+                self.prepare_interval(snapshot).map_err(unwritable)?
+            }
+            (_, CopyMessage::CommitGroup { at_micros, count }) => {
+                self.commit_group(at_micros, count).map_err(unwritable)?
+            }
             (CopyStage::Initial(Some(copy)), CopyMessage::EndInterval { snapshot }) => {
                 copy.sync().map_err(unwritable)?;
                 write_snapshot(&self.path, snapshot).map_err(unwritable)?;
@@ -233,7 +257,8 @@ impl<'a> WarmCopy<'a> {
                 return self.reuse_and_hash(path, part, hashing).map_err(unwritable);
             }
             (CopyStage::Incremental { .. }, CopyMessage::EndInterval { snapshot }) => {
-                self.end_interval(snapshot).map_err(unwritable)?;
+                self.seal_log(snapshot, PENDING_LOG_DIRECTORY).map_err(unwritable)?;
+                self.has_pending_interval = true;
             }
             (CopyStage::Incremental { .. }, message) => {
                 if matches!(message, CopyMessage::Check | CopyMessage::EndRound) {
@@ -301,8 +326,8 @@ impl<'a> WarmCopy<'a> {
         Ok(hashes_response(hashed))
     }
 
-    /// Syncs the log of changes up to `snapshot`, and renames it to `next/`, which marks it as ready to apply.
-    fn end_interval(&mut self, snapshot: SnapshotId) -> io::Result<()> {
+    /// Syncs the log of changes up to `snapshot`, and renames it to `directory`.
+    fn seal_log(&mut self, snapshot: SnapshotId, directory: &str) -> io::Result<()> {
         self.append_to_log(&CopyMessage::EndRound, &[])?;
         let log = self.path.join(LOG_DIRECTORY);
         write_snapshot(&log, snapshot)?;
@@ -310,9 +335,8 @@ impl<'a> WarmCopy<'a> {
             File::open(entry?.path())?.sync_all()?;
         }
         sync_directory(&log)?;
-        fs::rename(&log, self.path.join(PENDING_LOG_DIRECTORY))?;
+        fs::rename(&log, self.path.join(directory))?;
         self.stage = CopyStage::Incremental { rounds: 0, log: None };
-        self.has_pending_interval = true;
         sync_directory(&self.path)
     }
 
@@ -371,26 +395,6 @@ impl<'a> WarmCopy<'a> {
             }
         }
     }
-}
-
-fn write_snapshot(directory: &Path, snapshot: SnapshotId) -> io::Result<()> {
-    let new = directory.join("moment.new");
-    fs::write(&new, rmp_serde::to_vec(&snapshot).map_err(io::Error::other)?)?;
-    File::open(&new)?.sync_all()?;
-    fs::rename(&new, directory.join(SNAPSHOT_FILE))?;
-    sync_directory(directory)
-}
-
-fn read_snapshot(path: &Path) -> io::Result<Option<SnapshotId>> {
-    match fs::read(path) {
-        Ok(bytes) => rmp_serde::from_slice(&bytes).map(Some).map_err(io::Error::other),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error),
-    }
-}
-
-fn sync_directory(directory: &Path) -> io::Result<()> {
-    File::open(directory)?.sync_all()
 }
 
 #[cfg(test)]

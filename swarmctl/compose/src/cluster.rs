@@ -29,6 +29,7 @@ mod single_container;
 mod size_limits;
 mod storage;
 mod volumes_from;
+mod warm_copies;
 mod x_swarm;
 
 pub use build::Build;
@@ -64,6 +65,8 @@ pub struct Stack {
     pub files: BTreeMap<(FileKind, String), File>,
     /// See [`Self::backup_schedules`].
     backups: backups::DeclaredBackups,
+    /// See [`Self::warm_copies`].
+    warm_copies: warm_copies::DeclaredCopies,
     /// The names of the services of inactive profiles. A deployment leaves them unchanged.
     pub inactive_services: Vec<String>,
     /// Notes on behaviour that differs from Compose on a single machine.
@@ -294,6 +297,7 @@ impl Stack {
         network::choose_primary_networks(project, &mut stack);
         network::add_link_aliases(project, &mut stack);
         stack.backups = backups::read(project, &shared, &stack)?;
+        stack.warm_copies = warm_copies::read(project, &stack)?;
         if let Some(preview) = &project.preview {
             preview::derive(&mut stack, project, preview)?;
         }

@@ -27,9 +27,11 @@ pub const X_SWARM_OPTIONS: &[&str] = &[
 const GENERIC_OPTIONS: [&str; 3] = ["ports", "schedule", "sleep"];
 const GENERIC_ROUTE_KEYS: [&str; 2] = ["protocol", "timeout"];
 const EXTENSION_KEY: &str = "x-swarm";
-/// The only option of a volume's `x-swarm`.
 const BACKUP_OPTION: &str = "backup";
-const TOP_LEVEL_OPTIONS: [&str; 3] = [BACKUP_OPTION, "preview", "storage"];
+const TOP_LEVEL_OPTIONS: [&str; 5] = [BACKUP_OPTION, "preview", "storage", WARM_COPIES_OPTION, "max_lag"];
+const WARM_COPIES_OPTION: &str = "warm_copies";
+pub const WARM_COPIES_ADVICE: &str =
+    "write `x-swarm: {warm_copies: 1}` at the top level, or directly under a volume";
 pub const BACKUP_ADVICE: &str = "write `x-swarm: {backup: …}` directly under a volume, or at the top level";
 /// The maximum edit distance between a misspelling and [`EXTENSION_KEY`].
 const MAX_TYPOS: usize = 2;
@@ -54,6 +56,9 @@ pub fn advice(name: &str, node: &Node) -> Option<String> {
         return Some(format!(
             "move the key under the service's {EXTENSION_KEY}: `{EXTENSION_KEY}: {{{name}: …}}`"
         ));
+    }
+    if is_meant_for_warm_copies(name, node) {
+        return Some(WARM_COPIES_ADVICE.to_owned());
     }
     if is_backup_option(name) || is_meant_for_backups(name, node) {
         return Some(BACKUP_ADVICE.to_owned());
@@ -94,7 +99,7 @@ fn visit<'a>(document: &Node, node: &'a Node, path: &mut Vec<&'a str>, found: &m
 fn suggest_fix(path: &[&str], name: &str, value: &Node) -> Option<String> {
     let options: &[&str] = match path {
         [] => &TOP_LEVEL_OPTIONS,
-        ["volumes", _] => &[BACKUP_OPTION],
+        ["volumes", _] => &[BACKUP_OPTION, WARM_COPIES_OPTION],
         _ => &[],
     };
     let valid: Vec<&str> = options.iter().copied().filter(|option| value.get(option).is_some()).collect();
@@ -104,6 +109,9 @@ fn suggest_fix(path: &[&str], name: &str, value: &Node) -> Option<String> {
             format!("only `{}` {verb} effect here; move the other keys to a service", valid.join("` and `"))
         };
         return (children(value).count() > valid.len()).then(fix);
+    }
+    if is_meant_for_warm_copies(name, value) && !(name == EXTENSION_KEY && matches!(path, ["services", _])) {
+        return Some(WARM_COPIES_ADVICE.to_owned());
     }
     // The translation rejects the unknown keys of a service's `x-swarm`.
     if is_meant_for_backups(name, value) && !(name == EXTENSION_KEY && matches!(path, ["services", _])) {
@@ -134,6 +142,11 @@ fn suggest_fix(path: &[&str], name: &str, value: &Node) -> Option<String> {
         (false, true) => Some(format!("rename it to {EXTENSION_KEY}")),
         (false, false) => Some(format!("rename it to {EXTENSION_KEY} and move it directly under {service}")),
     }
+}
+
+fn is_meant_for_warm_copies(name: &str, value: &Node) -> bool {
+    let resembles = |key: &str| normalize_name(key).contains("warmcop");
+    resembles(name) || value.map().is_some_and(|map| map.keys().any(|it| resembles(it)))
 }
 
 pub fn is_backup_option(name: &str) -> bool {

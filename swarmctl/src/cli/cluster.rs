@@ -162,6 +162,9 @@ pub struct ProxyArgs {
     /// Serve routes only on nodes that satisfy this constraint, e.g. node.labels.edge==true; repeatable; replaces the list, and '' clears it
     #[arg(long, value_name = "KEY==VALUE")]
     pub proxy_constraint: Option<Vec<String>>,
+    /// Keep the A and AAAA records of these names on the healthy proxy nodes, through the provider of --acme-dns; separated by commas; replaces the list, and '' clears it
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    pub dns_names: Option<Vec<String>>,
 }
 
 fn alert_format_parser() -> impl TypedValueParser<Value = AlertFormat> {

@@ -95,6 +95,7 @@ fn report_json(report: &v1::CapacityReport) -> Value {
             "SuggestedLimitBytes": it.suggested_limit_bytes,
         })
     };
+    let outage = |it: &v1::SiteOutage| json!({ "Service": it.service, "Hosts": it.hosts, "Seconds": it.seconds, "Cause": it.cause, "Loss": it.loss, "Fix": it.fix });
     let node = |it: &v1::NodeCapacity| {
         json!({
             "ID": it.id,
@@ -107,6 +108,7 @@ fn report_json(report: &v1::CapacityReport) -> Value {
             "ServicesWithData": it.services_with_data,
             "CanLose": it.can_lose,
             "CanSpare": it.can_spare,
+            "Outages": it.outages.iter().map(outage).collect::<Vec<_>>(),
         })
     };
     json!({

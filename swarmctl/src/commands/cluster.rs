@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use swarm_proto::v1;
 
-use super::{alerts, autolock, encryption, proxy_settings, recovery, route};
+use super::{alerts, autolock, encryption, proxy_settings, recovery};
 use crate::cli::{Availability, ClusterCommand as Command, InitArgs, NodeLossArgs, Privileges, Role};
 use crate::client::Client;
 use crate::failure::{Failure, FailureCode, Result};
@@ -34,8 +34,7 @@ pub async fn run(client: &Client, command: Command) -> Result<()> {
             acme,
             proxy,
         } => {
-            proxy_settings::update(client, *proxy).await?;
-            route::set_acme(client, acme).await?;
+            proxy_settings::update(client, *proxy, acme).await?;
             set_health_port(client, health_port).await?;
             super::volume::trash::set_retention(client, trash_retention).await?;
             if renew_network_keys {

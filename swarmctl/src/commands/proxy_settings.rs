@@ -4,22 +4,39 @@ use swarm_model::ProxyOptions;
 use swarm_proto::v1;
 use swarm_proto::v1::set_proxy_request::{List, Ports};
 
-use crate::cli::ProxyArgs;
+use crate::cli::{AcmeArgs, ProxyArgs};
 use crate::client::Client;
 use crate::failure::Result;
 use crate::older_managers::require_format;
 use crate::route_urls::ProxyNodes;
 
-pub async fn update(client: &Client, args: ProxyArgs) -> Result<()> {
-    let list = |mut items: Vec<String>| {
-        items.retain(|item| !item.trim().is_empty());
-        List { items }
-    };
+fn list(mut items: Vec<String>) -> List {
+    items.retain(|item| !item.trim().is_empty());
+    List { items }
+}
+
+/// Sets the DNS names last, because they need the provider that `acme` may set.
+pub async fn update(client: &Client, mut args: ProxyArgs, acme: AcmeArgs) -> Result<()> {
+    let names = args.dns_names.take();
+    set_options(client, args).await?;
+    super::route::set_acme(client, acme).await?;
+    if names.is_some() {
+        require_format(client, swarm_model::ProxySettings::DNS_FORMAT, "--dns-names").await?;
+        client
+            .clusters()
+            .set_proxy(v1::SetProxyRequest { dns_names: names.map(list), ..Default::default() })
+            .await?;
+    }
+    Ok(())
+}
+
+async fn set_options(client: &Client, args: ProxyArgs) -> Result<()> {
     let request = v1::SetProxyRequest {
         trusted_proxies: args.trusted_proxies.map(list),
         proxy_protocol: args.proxy_protocol,
         ports: args.proxy_ports.map(|[http, https]| Ports { http: http.into(), https: https.into() }),
         constraints: args.proxy_constraint.map(list),
+        dns_names: None,
     };
     if request == v1::SetProxyRequest::default() {
         return Ok(());
@@ -46,7 +63,7 @@ pub async fn update(client: &Client, args: ProxyArgs) -> Result<()> {
     Ok(())
 }
 
-pub fn info_fields(cluster: &v1::Cluster) -> [(&'static str, String); 4] {
+pub fn info_fields(cluster: &v1::Cluster) -> [(&'static str, String); 5] {
     let options = options_of(cluster);
     let trusted: Vec<String> = options.trusted_proxies.iter().map(ToString::to_string).collect();
     [
@@ -54,6 +71,7 @@ pub fn info_fields(cluster: &v1::Cluster) -> [(&'static str, String); 4] {
         ("ProxyConstraints", cluster.proxy_constraints.join(", ")),
         ("TrustedProxies", trusted.join(", ")),
         ("ProxyProtocol", options.proxy_protocol.to_string()),
+        ("DNSNames", cluster.dns_names.join(", ")),
     ]
 }
 

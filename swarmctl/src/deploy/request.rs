@@ -27,8 +27,8 @@ fn stack_spec(name: &str, stack: &cluster::Stack, pull: Pull) -> Result<v1::Stac
         name: name.clone(),
         labels: volume.labels.clone(),
         scope: volume_scope(stack, name) as i32,
-        // 0 applies only to a new volume. An existing volume keeps its number of warm copies (standby replicas).
-        warm_copies: 0,
+        warm_copies: stack.warm_copies(name).map_or(0, |it| it.0),
+        max_lag: stack.warm_copies(name).and_then(|it| it.1.as_micros().try_into().ok()),
         directory: volume.host_path.as_ref().map(Into::into),
         driver_options: [].into(),
     };

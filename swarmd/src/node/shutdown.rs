@@ -26,8 +26,22 @@ const DEMOTION_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long to wait for a response from the leader, including the time to find it.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The agent needs two probes of its disk, and perhaps a new leader, to report the disk.
+const DISK_REPORT_TIME: Duration = Duration::from_secs(15);
 
 impl Node {
+    /// Returns whether the data directory's disk is dead, after the agent had time to report that. Such a daemon must not
+    /// announce a restart, which would keep its tasks here for minutes.
+    pub async fn report_dead_disk(&self) -> bool {
+        let directory = self.config.data_dir.clone();
+        let probe = tokio::task::spawn_blocking(move || swarm_agent::is_disk_dead(&directory));
+        let is_dead = !matches!(tokio::time::timeout(DISK_REPORT_TIME, probe).await, Ok(Ok(false)));
+        if is_dead {
+            tokio::time::sleep(DISK_REPORT_TIME).await;
+        }
+        is_dead
+    }
+
     /// Announces that the daemon will exit, and returns when exiting is safe. On a host shutdown, all containers have
     /// stopped by then; the agent limits this wait to their grace periods plus 30 seconds.
     pub async fn prepare_shutdown(&self) {

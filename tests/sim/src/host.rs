@@ -52,6 +52,7 @@ pub struct Host {
     /// How far the host's clock is ahead.
     pub clock_error_micros: i64,
     pub operations_hang: bool,
+    pub is_disk_dead: bool,
     tasks_before_reboot: BTreeSet<TaskId>,
     next_batch_at: Option<Timestamp>,
 }
@@ -95,6 +96,7 @@ impl Host {
             rejoins_as_manager: false,
             clock_error_micros: 0,
             operations_hang: false,
+            is_disk_dead: false,
             tasks_before_reboot: BTreeSet::new(),
             next_batch_at: None,
         }

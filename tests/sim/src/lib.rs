@@ -18,6 +18,7 @@ mod convergence;
 mod disk;
 mod disk_damage;
 mod drills;
+mod failovers;
 mod faults;
 mod generator;
 mod hidden_settings;
@@ -89,12 +90,29 @@ pub struct RunResult {
     pub committed_commands: std::collections::BTreeSet<&'static str>,
 }
 
-/// Runs one seed: a cluster with faults, then a rollout. With `verbose`, prints each trace line at once.
-/// A panic in a core counts as a violation.
+/// Runs one seed: a cluster with faults, a rollout, and the loss of a server.
+/// With `verbose`, prints each trace line at once. A panic in a core counts as a violation.
 pub fn run(seed: u64, mutation: Option<Mutation>, verbose: bool) -> RunResult {
     let result = run_world(World::new(seed, mutation, verbose), World::run);
-    let rollout = (result.violation.is_none() && mutation.is_none()).then(|| rollouts::run(seed, verbose));
-    rollout.filter(|it| it.violation.is_some()).unwrap_or(result)
+    let stories = [rollouts::run, failovers::run]
+        .into_iter()
+        .filter(|_| result.violation.is_none() && mutation.is_none());
+    let failed = stories.map(|run| run(seed, verbose)).find(|it| it.violation.is_some());
+    failed.unwrap_or(result)
+}
+
+#[cfg(test)]
+fn assert_seeds_hold(variable: &str, run: fn(u64, bool) -> RunResult) {
+    let range = std::env::var(variable).unwrap_or("0..5".to_owned());
+    let seeds: std::ops::Range<u64> = range
+        .split_once("..")
+        .and_then(|(from, to)| Some(from.parse().ok()?..to.parse().ok()?))
+        .expect("a range");
+    let is_verbose = seeds.start + 1 == seeds.end;
+    let failures: Vec<_> = seeds
+        .filter_map(|seed: u64| Some(format!("{seed}: {}", run(seed, is_verbose).violation?.text)))
+        .collect();
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
 fn run_world(mut world: World, steps: impl FnOnce(&mut World)) -> RunResult {

@@ -2,7 +2,7 @@
 //!
 //! The cluster has no fault other than a change of leader, so the limits on failed requests are exact.
 
-mod shape;
+pub(crate) mod shape;
 mod visitors;
 
 use std::time::Duration;
@@ -23,7 +23,7 @@ const WAIT_LIMIT: Duration = Duration::from_mins(5);
 /// The seconds with errors that a bad release may cost, with a route on the application and behind a front end.
 const ERROR_SECONDS: [usize; 2] = [10, 30];
 
-type Checked = Result<(), String>;
+pub(crate) type Checked = Result<(), String>;
 
 pub(crate) fn run(seed: u64, verbose: bool) -> RunResult {
     let shape = Shape::draw(&SimRng::new(seed, "rollout"));
@@ -261,7 +261,7 @@ impl Rollout<'_> {
     }
 }
 
-fn ensure(holds: bool, message: impl FnOnce() -> String) -> Checked {
+pub(crate) fn ensure(holds: bool, message: impl FnOnce() -> String) -> Checked {
     if holds { Ok(()) } else { Err(message()) }
 }
 
@@ -270,12 +270,6 @@ mod tests {
     /// `sim` runs one rollout for each of its seeds. `ROLLOUT_SEEDS` sets the range here.
     #[test]
     fn generated_rollouts_keep_their_promises() {
-        let range = std::env::var("ROLLOUT_SEEDS").unwrap_or("0..5".to_owned());
-        let seeds =
-            range.split_once("..").map(|(from, to)| from.parse().unwrap()..to.parse().unwrap()).unwrap();
-        let failures: Vec<_> = seeds
-            .filter_map(|seed| Some(format!("{seed}: {}", super::run(seed, false).violation?.text)))
-            .collect();
-        assert!(failures.is_empty(), "{}", failures.join("\n"));
+        crate::assert_seeds_hold("ROLLOUT_SEEDS", super::run);
     }
 }

@@ -82,6 +82,10 @@ pub struct FakeRuntime {
     /// The content of the volumes on the host's disk.
     pub volumes: BTreeMap<String, VolumeContent>,
     pub warm_copies: BTreeMap<MoveKey, (SnapshotVersion, VolumeContent)>,
+    /// The other copies that each outgoing warm copy is refreshed with, and their epochs.
+    pub copy_groups: BTreeMap<MoveKey, BTreeMap<MoveKey, u64>>,
+    /// The addresses whose connections the agent has reset.
+    pub reset_addresses: BTreeSet<std::net::Ipv4Addr>,
     /// For mutations: the volumes that are still written by a process that outlived its container.
     pub leaked_writers: BTreeSet<String>,
     pub mesh: Arc<Mesh>,
@@ -118,6 +122,8 @@ impl FakeRuntime {
             files: BTreeMap::new(),
             volumes: BTreeMap::new(),
             warm_copies: BTreeMap::new(),
+            copy_groups: BTreeMap::new(),
+            reset_addresses: BTreeSet::new(),
             leaked_writers: BTreeSet::new(),
             mesh: Arc::default(),
             networks: Networks::new(),
@@ -259,6 +265,8 @@ impl FakeRuntime {
             | Operation::HoldCopy { .. }
             | Operation::RefreshCopy { .. }
             | Operation::FailOver(_)
+            | Operation::PullImages(_)
+            | Operation::ResetConnections(_)
             | Operation::DropCopy(_)
             | Operation::FinishSending(_)
             | Operation::CancelMove(_)

@@ -20,7 +20,8 @@ impl World {
                 self.start_transfer(host, key.clone(), Transfer::HoldingCopy { from });
                 self.report_copy_state(host, key, MoveState::HasCopy(snapshot));
             }
-            Operation::RefreshCopy { key, to, epoch, .. } => {
+            Operation::RefreshCopy { key, to, epoch, others, .. } => {
+                self.hosts[host].runtime.copy_groups.insert(key.clone(), others);
                 self.start_transfer(host, key.clone(), Transfer::RefreshingCopy { to, epoch });
                 self.schedule_copy_round(latency, host, key);
             }
@@ -35,6 +36,10 @@ impl World {
                 self.hosts[host].runtime.warm_copies.remove(&key);
                 self.schedule_agent_event(host, Event::MoveEnded { key, result: Ok(()) });
             }
+            Operation::ResetConnections(tasks) => self.hosts[host]
+                .runtime
+                .reset_addresses
+                .extend(tasks.iter().flat_map(|it| &it.addresses).map(|it| it.address)),
             other => return Some(other),
         }
         None
@@ -51,16 +56,20 @@ impl World {
 
     pub fn refresh_copy(&mut self, host: usize, key: MoveKey, to: NodeId, epoch: u64) {
         let from = self.hosts[host].node;
+        let mut group = self.hosts[host].runtime.copy_groups[&key].clone();
+        group.insert(key.clone(), epoch);
         let other = self.hosts.iter().position(|it| it.node == to && it.agent.is_some());
         let other = other.filter(|other| {
             self.network.reaches(host, *other)
                 && self.network.reaches(*other, host)
-                && matches!(self.transfer_mut(*other, &key), Some(Transfer::HoldingCopy { from: caller }) if *caller == from)
+                && !(self.hosts[host].is_disk_dead || self.hosts[*other].is_disk_dead)
+&& group.keys().all(|key| { matches!(self.transfer_mut(*other, key), Some(Transfer::HoldingCopy { from: caller }) if *caller == from) })
         });
         let Some(other) = other else {
             return self.finish_transfer(host, &key, Err(transient_failure("connection refused")));
         };
-        if let Some(content) = self.hosts[host].runtime.volumes.get(&key.volume).copied() {
+        for (key, epoch) in group {
+            let Some(content) = self.hosts[host].runtime.volumes.get(&key.volume).copied() else { continue };
             let snapshot = SnapshotVersion { epoch, at: self.now };
             self.hosts[other].runtime.warm_copies.insert(key.clone(), (snapshot, content));
             self.report_copy_state(other, key.clone(), MoveState::HasCopy(Some(snapshot)));

@@ -168,6 +168,7 @@ impl World {
             proxy_protocol: None,
             ports: Some([8_080, 8_443]),
             constraints: None,
+            dns_names: None,
         });
         if self.workload.old_format < 14 {
             self.workload.fixed_weights.insert(Feature::Scopes, 0);

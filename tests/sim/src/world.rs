@@ -155,6 +155,7 @@ pub struct World {
     pub operator: Operator,
     pub workload: Workload,
     pub memory: MemoryReports,
+    pub dns_records: std::collections::BTreeSet<std::net::IpAddr>,
     /// Whether faults are injected and the random operator acts.
     pub faults_enabled: bool,
     /// For each term, the index and incarnation of the manager that reported itself as leader.
@@ -193,6 +194,7 @@ impl World {
             operator: Operator::default(),
             workload: Workload::new(seed),
             memory: MemoryReports::new(seed),
+            dns_records: [].into(),
             faults_enabled: false,
             leaders: BTreeMap::new(),
             committed: Rc::default(),

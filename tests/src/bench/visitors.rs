@@ -1,12 +1,15 @@
-//! Measures what the visitors of ordinary Compose applications see during releases, drains and scale-downs, and whether
-//! the cluster reports the truth. `docs/internals/benchmarks.md` describes the method.
+//! Measures what the visitors of ordinary Compose applications see during releases, drains, scale-downs and the loss of a
+//! server, and whether the cluster reports the truth. `docs/internals/benchmarks.md` describes the method.
 
 mod client;
 mod docker;
 mod etcd;
+mod examples;
 mod files;
 mod hosts;
+mod losses;
 mod observe;
+mod outage;
 mod row;
 mod shops;
 mod summary;
@@ -24,13 +27,16 @@ use super::process::{load_average, output};
 use super::programs::{BUSYBOX, POSTGRES, Program};
 
 /// The containers see only the programs in `/usr`.
-pub const PROGRAMS: [Program; 7] = [
+pub const PROGRAMS: [Program; 10] = [
     BUSYBOX,
     POSTGRES,
     Program::debian("/usr/sbin/nginx", "nginx"),
     Program::debian("/usr/bin/gunicorn", "gunicorn"),
     Program::debian("/usr/bin/redis-server", "redis-server"),
     Program::debian("/usr/bin/etcd", "etcd-server"),
+    Program::debian("/usr/bin/patroni", "patroni"),
+    Program::debian("/usr/sbin/haproxy", "haproxy"),
+    Program::debian("/usr/sbin/keepalived", "keepalived"),
     Program::debian("mkfs.ext4", "e2fsprogs"),
 ];
 
@@ -57,7 +63,7 @@ pub struct Options {
 }
 
 /// The events run in this order. The drain needs the first placement, and the migration cannot be undone.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 enum Event {
     Drain,
     Good,
@@ -66,6 +72,11 @@ enum Event {
     Migration,
     EtcdImage,
     EtcdDrain,
+    PowerCut,
+    Partition,
+    FrozenDisk,
+    ReadOnlyDisk,
+    Patroni,
 }
 
 impl Event {
@@ -99,12 +110,22 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     }
     let shapes = select(Shape::all(), &options.shapes);
     let events = select(Event::value_variants().iter().copied(), &options.events);
+    let (changes, faults) = events.split_at(events.partition_point(|it| *it < Event::PowerCut));
+    let rows = if changes.is_empty() { Vec::new() } else { run_changes(options, &shapes, changes)? };
+    let mut report = summary::summarize(&rows);
+    if !faults.is_empty() {
+        losses::run(options, faults, &mut report)?;
+    }
+    Ok(report)
+}
+
+fn run_changes(options: &Options, shapes: &[Shape], events: &[Event]) -> anyhow::Result<Vec<row::Row>> {
     let (etcd_events, shop_events): (Vec<Event>, Vec<Event>) = events.iter().partition(|it| it.is_for_etcd());
-    let cluster = hosts::start(options.programs.as_deref());
+    let cluster = hosts::start(options.programs.as_deref(), hosts::NODES, 1);
     let images: Vec<PathBuf> = files::images()?.iter().map(|image| cluster.load(image)).collect();
     let mut rows = Vec::new();
     if !shop_events.is_empty() {
-        rows.extend(shops::run(&cluster, &shapes, &shop_events, options.rate));
+        rows.extend(shops::run(&cluster, shapes, &shop_events, options.rate));
     }
     if !etcd_events.is_empty() {
         rows.extend(etcd::run(&cluster, &etcd_events, options.rate));
@@ -113,10 +134,10 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
         cluster.copy_logs(directory);
     }
     if events.contains(&Event::Good) && !options.no_docker {
-        rows.extend(docker::run(&cluster, &images, &shapes, options.rate)?);
+        rows.extend(docker::run(&cluster, &images, shapes, options.rate)?);
     }
     cluster.finish();
-    Ok(summary::summarize(&rows))
+    Ok(rows)
 }
 
 fn select<T: PartialEq>(all: impl Iterator<Item = T>, selected: &[T]) -> Vec<T> {

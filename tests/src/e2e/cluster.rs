@@ -242,6 +242,8 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
+        // A process that waits for a frozen disk cannot be killed.
+        self.nodes.iter().filter_map(|it| it.disk.as_ref()).for_each(|it| it.thaw());
         if std::thread::panicking() {
             eprintln!("{}", self.logs());
         }

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, ensure};
 use rustix::fs::{FallocateFlags, fallocate};
@@ -17,6 +18,7 @@ const CHUNK_BYTES: usize = 1 << 20;
 #[derive(Debug)]
 pub struct SmallDisk {
     directory: PathBuf,
+    is_frozen: AtomicBool,
 }
 
 impl SmallDisk {
@@ -31,7 +33,7 @@ impl SmallDisk {
         File::create(&image)?.set_len(bytes)?;
         run(Command::new("mkfs.ext4").args(["-q", "-m", "0", "-F"]).arg(&image))?;
         run(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(directory))?;
-        Ok(Self { directory: directory.to_owned() })
+        Ok(Self { directory: directory.to_owned(), is_frozen: false.into() })
     }
 
     /// Mounts a tmpfs as large as the machine's memory, so that hosts do not contend for one disk.
@@ -44,7 +46,7 @@ impl SmallDisk {
         run(Command::new("mount")
             .args(["-t", "tmpfs", "-o", &format!("size={size}"), "tmpfs"])
             .arg(directory))?;
-        Ok(Self { directory: directory.to_owned() })
+        Ok(Self { directory: directory.to_owned(), is_frozen: false.into() })
     }
 
     pub fn fill(&self) -> anyhow::Result<()> {
@@ -62,6 +64,36 @@ impl SmallDisk {
             }
         }
         Ok(())
+    }
+
+    /// Makes every write hang, or continue.
+    pub fn set_frozen(&self, is_frozen: bool) -> anyhow::Result<()> {
+        self.is_frozen.store(is_frozen, Ordering::Relaxed);
+        run(Command::new("fsfreeze")
+            .arg(if is_frozen { "--freeze" } else { "--unfreeze" })
+            .arg(&self.directory))
+    }
+
+    pub fn thaw(&self) {
+        if self.is_frozen.load(Ordering::Relaxed)
+            && let Err(error) = self.set_frozen(false)
+        {
+            eprintln!("{error:#}");
+        }
+    }
+
+    /// Makes the file system read-only as after an I/O error. Its unwritten data is lost.
+    pub fn abort(&self) -> anyhow::Result<()> {
+        run(Command::new("mount").args(["-o", "remount,errors=remount-ro,abort"]).arg(&self.directory))
+    }
+
+    /// Mounts a copy of the image, because the mount namespaces of other hosts keep an aborted file system alive.
+    pub fn recover(&self) -> anyhow::Result<()> {
+        let (image, copy) = (self.directory.with_extension("ext4"), self.directory.with_extension("new"));
+        run(Command::new("umount").arg("--lazy").arg(&self.directory))?;
+        run(Command::new("cp").arg("--sparse=always").args([&image, &copy]))?;
+        std::fs::rename(copy, &image)?;
+        run(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(&self.directory))
     }
 
     pub fn free(&self) -> anyhow::Result<()> {

@@ -89,7 +89,11 @@ fn workers_keep_their_containers_and_volumes_at_new_addresses() {
     );
     std::fs::write(cluster.data(3).join("volumes/data/file"), "kept").unwrap();
     let pid = cluster.pid("db.1");
-    assert_recovers(&mut cluster, 1, |cluster| cluster.change_address(3, 103));
+    assert_recovers(&mut cluster, 1, |cluster| {
+        // The node must not adopt a floating address, although that one is listed first.
+        cluster.run_on(3, "ip address add 192.0.2.9/32 dev eth0 label floating");
+        cluster.change_address(3, 103);
+    });
     assert_eq!(cluster.pid("db.1"), pid);
     eventually("the adopted container reaches all nodes", || {
         let load = try_ctl(&cluster, 1, "exec db.1 /swarm-demo load web:80 1 1")?;

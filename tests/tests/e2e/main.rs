@@ -24,6 +24,7 @@ mod docker_api;
 mod docker_commands;
 mod drill;
 mod encryption;
+mod failover;
 mod health;
 mod host_mounts;
 mod host_ports;

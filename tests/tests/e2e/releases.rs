@@ -115,8 +115,9 @@ fn connections_wait_for_an_internal_task_and_the_verdict_waits_for_an_exec() {
 fn connections_to_a_published_port_wait_while_its_only_task_is_replaced() {
     let cluster = Cluster::start(2).with_busybox();
     cluster.ctl_ok(&format!("service create --name web -p 8080:80 --stop-signal KILL --update-order stop-first --entrypoint sh busybox:1 -c 'sleep 2; {SERVE} 80'"));
-    let connect =
-        |node| TcpStream::connect_timeout(&cluster.endpoint(node, 8080).into(), NetworkService::MAX_HOLD_TIME);
+    let connect = |node| {
+        TcpStream::connect_timeout(&cluster.endpoint(node, 8080).into(), NetworkService::MAX_HOLD_TIME)
+    };
     let visit = || connect(1).and(connect(2)).is_ok();
     eventually("the port is served", || {
         try_get(cluster.endpoint(1, 8080)).and(try_get(cluster.endpoint(2, 8080)))

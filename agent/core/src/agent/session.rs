@@ -191,6 +191,9 @@ impl AgentCore {
                 }
             }
             ManagerMessage::ShutdownResponse(response) => self.on_shutdown_response(now, response),
+            ManagerMessage::LostTasks(tasks) => {
+                self.operations.push(crate::interface::Operation::ResetConnections(tasks))
+            }
             // The agent's I/O layer handles certificates and requests to probe other hosts.
             ManagerMessage::TrustedRoots(_) | ManagerMessage::ProbeHosts(_) => {}
             ManagerMessage::Managers(addresses) if welcomed => self.store_managers(addresses, effects),

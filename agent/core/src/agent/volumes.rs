@@ -37,6 +37,7 @@ pub(super) struct VolumeOperations {
     to_delete: BTreeMap<String, u64>,
     /// The volumes of `to_delete` whose data goes to the trash.
     trash: BTreeMap<String, TrashMetadata>,
+    pub standby_images: Vec<swarm_model::ImageRef>,
     deleting: BTreeMap<String, u64>,
     deleted: BTreeMap<String, u64>,
     /// The move states that were last reported in this session, if any.
@@ -127,13 +128,17 @@ impl AgentCore {
         orders: VolumeOrders,
         effects: &mut Vec<Effect>,
     ) {
-        let VolumeOrders { version, moves, deletions, trash } = orders;
+        let VolumeOrders { version, moves, deletions, trash, standby_images } = orders;
         let verdict = self.volumes.table.record_update(self.node.epoch, None, version);
         if self.accept_update(now, session, verdict, version.epoch, effects) {
             self.node.epoch = version.epoch;
             self.volumes.orders = moves;
             self.volumes.to_delete = deletions;
             self.volumes.trash = trash;
+            if standby_images.iter().any(|it| !self.volumes.standby_images.contains(it)) {
+                self.operations.push(Operation::PullImages(standby_images.clone()));
+            }
+            self.volumes.standby_images = standby_images;
             // Delete now, before a task arrives that mounts a new volume with the same name.
             self.delete_volumes();
         }
@@ -221,8 +226,8 @@ impl AgentCore {
         let copy = key.clone();
         let operation = match order {
             MoveOrder::StoreCopy { from } => Operation::HoldCopy { key: copy, from },
-            MoveOrder::Refresh { to, node_index, epoch } => {
-                Operation::RefreshCopy { key: copy, to, node_index, epoch }
+            MoveOrder::Refresh { to, node_index, epoch, ref others } => {
+                Operation::RefreshCopy { key: copy, to, node_index, epoch, others: others.clone() }
             }
             MoveOrder::Failover => Operation::FailOver(copy),
             MoveOrder::DeleteCopy => Operation::DropCopy(copy),
@@ -410,7 +415,12 @@ impl AgentCore {
         }
         let VolumeOperations { orders, moves, reported_moves, .. } = &mut self.volumes;
         let state = |(key, it): (&MoveKey, &VolumeMove)| Some((key.clone(), it.state(orders.get(key)?)));
-        let states: BTreeMap<MoveKey, MoveState> = moves.iter().filter_map(state).collect();
+        let mut states: BTreeMap<MoveKey, MoveState> = moves.iter().filter_map(state).collect();
+        for (key, order) in orders {
+            if let (MoveOrder::Refresh { others, .. }, Some(state)) = (order, states.get(key).cloned()) {
+                states.extend(others.keys().map(|it| (it.clone(), state.clone())));
+            }
+        }
         let has_changed =
             reported_moves.as_ref().map_or(!states.is_empty(), |reported_moves| *reported_moves != states);
         if has_changed {

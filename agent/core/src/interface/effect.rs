@@ -151,7 +151,12 @@ pub enum Operation {
         to: NodeId,
         node_index: u16,
         epoch: u64,
+        /// The other copies of the group, with their epochs.
+        others: BTreeMap<MoveKey, u64>,
     },
+    /// Pull the images that a failover to this node would need.
+    PullImages(Vec<ImageRef>),
+    ResetConnections(Vec<swarm_model::LostTask>),
     /// Replace the volume with its standby copy on this node. This operation is idempotent.
     FailOver(MoveKey),
     /// Delete this node's standby copy of a volume.

@@ -45,11 +45,25 @@ impl Address {
 }
 
 pub fn list_addresses(socket: &mut Socket) -> Result<Vec<Address>, NetlinkError> {
+    list_matching(socket, |_| true)
+}
+
+pub fn list_labelled(socket: &mut Socket, label: &str) -> Result<Vec<Address>, NetlinkError> {
+    list_matching(socket, |body| {
+        body.get(8..)
+            .and_then(|it| Attribute::find(it, libc::IFA_LABEL))
+            .is_some_and(|it| it.text() == Some(label))
+    })
+}
+
+fn list_matching(socket: &mut Socket, matches: impl Fn(&[u8]) -> bool) -> Result<Vec<Address>, NetlinkError> {
     let mut found = Vec::new();
     for family in IpFamily::ALL {
         let header = [family as u8, 0, 0, 0, 0, 0, 0, 0];
         // Filter by family, because a kernel that lacks the family responds with the addresses of all others.
-        let each = |body: &[u8]| found.extend(parse_address(body).filter(|_| family.matches_header(body)));
+        let each = |body: &[u8]| {
+            found.extend(parse_address(body).filter(|_| family.matches_header(body) && matches(body)))
+        };
         socket.dump("list addresses", libc::RTM_GETADDR, &header, |_| {}, each)?;
     }
     Ok(found)

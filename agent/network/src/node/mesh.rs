@@ -239,7 +239,7 @@ impl NetworkState {
         }
     }
 
-    fn ip_families(&self) -> &'static [IpFamily] {
+    pub(super) fn ip_families(&self) -> &'static [IpFamily] {
         IpFamily::in_use(self.tunnel.parameters.ipv6.is_some())
     }
 

@@ -19,6 +19,7 @@ pub(crate) mod kernel_features;
 pub(crate) mod kernel_probe;
 mod kernel_state;
 mod leave_overlays;
+mod lost_tasks;
 mod mesh;
 mod netns_pool;
 mod network;

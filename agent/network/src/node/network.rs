@@ -194,6 +194,12 @@ impl NodeNetwork {
         parameters.address_plan.tunnel_address(parameters.node_index)
     }
 
+    /// Returns the address and TCP port at which the kernel of the node with this index answers through the tunnel.
+    pub fn probe_target(&self, index: u16) -> (Ipv4Addr, swarm_model::DataPort) {
+        let parameters = self.state.lock().tunnel.parameters;
+        (parameters.address_plan.tunnel_address(index), swarm_model::DataPort(parameters.vxlan_port))
+    }
+
     /// Returns the HTTP proxy's address, the only one on this node that may connect to task ports directly.
     pub fn proxy_address(&self) -> Ipv4Addr {
         let parameters = self.state.lock().tunnel.parameters;

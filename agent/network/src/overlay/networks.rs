@@ -311,6 +311,10 @@ impl Overlays {
         self.removed_backends.as_ref().map(|(due, _)| *due)
     }
 
+    pub fn is_member(&self, task: &str, network: u16) -> bool {
+        self.members.get(task).is_some_and(|it| it.bridge_ports.contains_key(&network))
+    }
+
     /// Returns a cleanup for each task that may be connecting to a removed backend, after [`BACKEND_REPLY_TIMEOUT`].
     pub fn take_flow_cleanups(&mut self) -> Vec<FlowCleanup> {
         let Some((_, removed)) = self.removed_backends.take_if(|(due, _)| *due <= Instant::now()) else {

@@ -1,7 +1,7 @@
 //! Programs the WireGuard peers and their routes, also for nodes behind NAT.
 //!
 //! A node behind NAT starts every session and keeps it open, and its peers learn its endpoint from its packets. Two such
-//! nodes get no session with each other. Both then use the first manager with a session as their relay.
+//! nodes get no session with each other. Both then use the first manager that responds as their relay.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -28,6 +28,8 @@ pub struct NatConfig {
     pub is_behind_nat: bool,
     /// The addresses of the managers. A relay sees the traffic unencrypted, so no worker is one.
     pub relays: BTreeSet<Ipv4Addr>,
+    /// The relays that do not respond. They are a last resort.
+    pub dead_relays: BTreeSet<Ipv4Addr>,
 }
 
 /// The peers of each WireGuard interface.
@@ -60,9 +62,10 @@ impl WireguardTunnels {
         self.set_forwarding()?;
         let known = self.read_peers()?;
         let plans = self.plan_peers(&known);
-        let relay = plans.iter().find(|it| {
+        let relays = plans.iter().filter(|it| {
             self.nat.is_behind_nat && it.has_live_session && self.nat.relays.contains(&it.node.address)
         });
+        let relay = relays.min_by_key(|it| self.nat.dead_relays.contains(&it.node.address));
         let (mut wanted, mut routes, mut established, mut is_pending) =
             (BTreeMap::new(), BTreeSet::new(), BTreeSet::new(), false);
         for plan in &plans {

@@ -10,7 +10,7 @@ use swarm_model::embed_in_ipv6;
 use swarm_network::{DevNetwork, Overlay, Protocol};
 use swarm_test_support::{require_program, wait_until};
 
-use crate::overlay::empty_overlay;
+use crate::overlay::{assert_reset, empty_overlay, idle_connection, lose};
 use crate::world::{
     Connection, NO_REPLY_TIMEOUT, Server, ServerReply, TASK_PORT, TEST_TIMEOUT, Task, TestCluster, host_port,
     tcp_request, with_configured_nodes,
@@ -330,5 +330,18 @@ fn an_ipv6_network_works_over_a_host_network_with_mtu_1280() {
             let stream = client.within(|| TcpStream::connect_timeout(&to, TEST_TIMEOUT)).unwrap();
             Connection::read_greeting(stream).unwrap().echo(&"x".repeat(100_000)).unwrap();
         }
+    });
+}
+
+#[test]
+fn ipv6_connections_to_a_lost_task_are_reset() {
+    with_ipv6(2, |world| {
+        let (client, lost) = (world.start_task(1, 0, "client"), world.start_task(2, 0, "lost"));
+        let _server = serve_ipv6(&lost, "lost");
+        world.publish(PORT, &[&lost]);
+        let connect = || idle_connection((host_ipv6(NODE_PREFIX, 1), PORT));
+        let streams = [world.at_client(connect), client.within(connect)];
+        lose(world, &[(None, lost.address)], 0);
+        streams.iter().for_each(assert_reset);
     });
 }

@@ -7,6 +7,7 @@ use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
+use swarm_model::{LostAddress, LostTask};
 use swarm_network::{ConnectionCounters, Overlay};
 use swarm_test_support::{SetOnDrop, require_program, wait_until};
 
@@ -580,5 +581,63 @@ fn dns_queries_reach_the_node_while_the_task_uses_port_53() {
             });
             assert_eq!(task.within(|| udp_request(server)).unwrap().name, "names");
         });
+    });
+}
+
+/// Opens a connection, and reads the server's greeting.
+pub fn idle_connection(to: impl Into<std::net::SocketAddr>) -> std::net::TcpStream {
+    let stream = std::net::TcpStream::connect_timeout(&to.into(), TEST_TIMEOUT).unwrap();
+    Connection::read_greeting(stream.try_clone().unwrap()).unwrap();
+    stream
+}
+
+pub fn assert_reset(mut stream: &std::net::TcpStream) {
+    let kind = io::Read::read(&mut stream, &mut [0]).unwrap_err().kind();
+    assert!(
+        matches!(kind, io::ErrorKind::ConnectionReset | io::ErrorKind::ConnectionAborted),
+        "{stream:?}: {kind}"
+    );
+}
+
+/// Reports to node 1 that a task was lost `seconds` ago.
+pub fn lose(world: &TestCluster, addresses: &[(Option<u16>, Ipv4Addr)], seconds: u64) {
+    let addresses = addresses.iter().map(|&(network, address)| LostAddress { network, address }).collect();
+    // The connections must be older than the report, by the kernel's coarse clock.
+    let received_at = Instant::now() + TEST_TIMEOUT;
+    world
+        .node(1)
+        .reset_connections(&[LostTask { addresses, age: Duration::from_secs(seconds) }], received_at)
+        .unwrap();
+}
+
+#[test]
+fn only_the_connections_to_a_lost_task_are_reset() {
+    with_network(2, |world, net| {
+        let [lost, _other, client] =
+            [(2, 0), (2, 1), (1, 2)].map(|(node, number)| net.start_task(world, node, number));
+        world.publish(8080, &[&lost]);
+        net.set_backends(world, &[0]);
+        let targets = [
+            task_endpoint(SERVICE),
+            task_endpoint(address(0)),
+            world.endpoint(1, 8080),
+            world.endpoint(2, 8080),
+        ];
+        let mut streams = Vec::from(client.within(|| targets.map(idle_connection)));
+        streams.push(world.at_client(|| idle_connection(world.endpoint(1, 8080))));
+        streams.push(world.at_node(1, || idle_connection((Ipv4Addr::LOCALHOST, 8080))));
+        // The task's address becomes a virtual IP.
+        net.overlay.endpoints.remove(&address(0));
+        net.overlay.services.insert(address(0), [address(1)].into());
+        net.set_backends(world, &[1]);
+        let kept = client.within(|| {
+            [SERVICE, address(0), address(1)]
+                .map(|it| Connection::open(task_endpoint(it), TEST_TIMEOUT).unwrap())
+        });
+
+        lose(world, &[(Some(NETWORK_NUMBER), address(1))], 3_600);
+        lose(world, &[(None, lost.address), (Some(NETWORK_NUMBER), address(0)), (Some(9), address(1))], 0);
+        streams.iter().for_each(assert_reset);
+        kept.into_iter().for_each(|mut it| it.echo("still open").unwrap());
     });
 }

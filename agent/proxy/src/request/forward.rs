@@ -16,7 +16,7 @@ use super::deadlines::{await_connection, await_response};
 use super::headers::remove_hop_by_hop;
 use super::record::{RequestRecord, has_grpc_error};
 use super::response::LocalAnswer;
-use super::wake;
+use super::{failover, wake};
 use crate::balance::{RequestClass, RequestTarget};
 use crate::endpoint::{BackendLease, Endpoint};
 use crate::interim::InterimSender;
@@ -123,10 +123,14 @@ async fn acquire_backend(
 ) -> Result<(BackendLease, Attempt), LocalAnswer> {
     let client = record.client.clone();
     let (shared, thread) = (&client.shared, client.thread_index);
-    let (mut held, mut waiting_since) = (None, None);
+    let (mut held, mut waiting_since, mut has_awaited_failover) = (None, None, false);
     let mut next_count = shared.limits.slow_response_after;
     loop {
         record.open_request = route.demand.as_ref().map(|it| it.open_request());
+        if route.spec.held_until_micros.is_some() && !std::mem::replace(&mut has_awaited_failover, true) {
+            Box::pin(failover::hold(route, shared)).await;
+            waiting_since = None;
+        }
         if wake::is_needed(route)
             && let Some(lease) = Box::pin(wake::connect(route, affinity, record)).await?
         {

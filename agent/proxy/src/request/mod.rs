@@ -9,6 +9,7 @@ mod upgrade;
 
 mod caching;
 mod deadlines;
+mod failover;
 mod forward;
 mod headers;
 mod wake;

@@ -1,4 +1,4 @@
-//! Tests of routes whose services can sleep.
+//! Tests of routes whose services can sleep, or are failing over.
 
 use std::time::Duration;
 
@@ -260,4 +260,18 @@ async fn an_authentication_service_wakes_first_and_decides_whether_the_applicati
     proxy.wait_for_demand(&["web"]).await;
     proxy.apply(table(&[auth], &[echo_backend(1).await])).await;
     assert_eq!(status(&read_head(&mut client).await), 200);
+}
+
+#[tokio::test]
+async fn requests_wait_for_a_failover_until_it_ends_or_is_overdue() {
+    let held = |until, backend| vec![Route { held_until_micros: until, ..route("a", "/", &[backend]) }];
+    let (_unanswered, old) = listen(1).await;
+    let mut proxy = TestProxy::start(TEST_LIMITS, Vec::new()).await;
+    for end in [None, Some(1)] {
+        proxy.set_routes(held(Some(u64::MAX), old)).await;
+        let mut client = proxy.open(POST).await;
+        proxy.wait_for_traffic(|it| it.concurrency_millis == 1_000).await;
+        proxy.set_routes(held(end, echo_backend(1).await)).await;
+        assert_eq!(status(&read_head(&mut client).await), 200);
+    }
 }

@@ -6,6 +6,7 @@ mod firewall_holder;
 pub(super) mod hand_over;
 pub(super) mod health_port;
 pub(super) mod host_listeners;
+pub(super) mod lost_tasks;
 pub(super) mod network_report;
 pub(super) mod networks;
 pub(super) mod proxy;

@@ -35,7 +35,7 @@ pub(super) async fn watch_free_space(node: Arc<LocalNode>) {
     loop {
         let shortage =
             DiskSpace::for_path(&node.config.directory).ok().and_then(|space| space.shortage_message());
-        let shortage = shortage.or_else(|| node.host_state.lock().disk_error.clone());
+        let shortage = shortage.or_else(|| node.host_state.lock().disk_error());
         // Compare only whether there is a shortage, because the numbers in the message change all the time.
         if shortage.is_some() != reported.is_some() {
             if let Some(shortage) = &shortage {

@@ -25,7 +25,15 @@ pub(super) struct HostState {
     pub is_proxy_unpublished: bool,
     /// The host ports that this daemon has forwarded to the proxy.
     pub proxy_ports: Option<[u16; 2]>,
-    pub disk_error: Option<String>,
+    /// For the directories of the containers and of the volumes, which may be on different disks.
+    pub disk_errors: [Option<DiskError>; 2],
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct DiskError {
+    pub message: String,
+    /// A busy or full disk is not dead.
+    pub is_dead: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -39,11 +47,23 @@ pub(super) enum ProxyState {
 }
 
 impl HostState {
+    pub fn disk_error(&self) -> Option<String> {
+        self.disk_errors.iter().flatten().min_by_key(|it| !it.is_dead).map(|it| it.message.clone())
+    }
+
     pub fn backend_faults(&self) -> Vec<NodeFault> {
         let hung = "the HTTP proxy does not respond on its ports; swarmd will restart it";
-        let proxy = (self.proxy == ProxyState::Hung).then(|| (NodeCheck::Proxy, hung.to_owned()));
-        let faults = self.disk_error.clone().map(|error| (NodeCheck::Disk, error)).into_iter().chain(proxy);
-        faults.map(|(check, detail)| NodeFault { check, scope: FaultScope::Backends, detail }).collect()
+        let proxy = (self.proxy == ProxyState::Hung)
+            .then(|| (NodeCheck::Proxy, FaultScope::Backends, hung.to_owned()));
+        let [has_containers, has_volumes] =
+            self.disk_errors.each_ref().map(|it| it.as_ref().is_some_and(|it| it.is_dead));
+        let scope = if has_containers || has_volumes {
+            FaultScope::DeadDisk { has_containers, has_volumes }
+        } else {
+            FaultScope::Backends
+        };
+        let faults = self.disk_error().map(|error| (NodeCheck::Disk, scope, error)).into_iter().chain(proxy);
+        faults.map(|(check, scope, detail)| NodeFault { check, scope, detail }).collect()
     }
 
     /// Whether clients of `proxy_ports` reach a proxy that responds. `None` if the node has no routes.

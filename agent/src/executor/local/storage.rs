@@ -1,6 +1,7 @@
 //! The node's volumes: reports their sizes to the managers, and deletes, moves and replicates them.
 
 pub(super) mod moves;
+pub(super) mod replication;
 pub(super) mod warm_copies;
 mod writers;
 
@@ -30,6 +31,8 @@ pub(super) struct Storage {
     copy_memory: swarm_volume::MemoryBudget,
     /// Held while a copy pauses containers, so that one copy cannot resume the containers that another has paused.
     pause_lock: Mutex<()>,
+    /// Keeps two groups from getting the same snapshot time.
+    snapshot_time_lock: Mutex<()>,
     data_path: Arc<DataPath>,
     node: Arc<LocalNode>,
 }
@@ -38,8 +41,8 @@ impl Storage {
     pub fn new(node: Arc<LocalNode>, data_path: Arc<DataPath>) -> Self {
         let records = node.state.volume_records_directory().to_owned();
         let volumes = VolumeStore::new(node.config.volumes.clone(), records);
-        let (transfers, locks, copy_memory, pause_lock) = Default::default();
-        Self { transfers, volumes, locks, copy_memory, pause_lock, data_path, node }
+        let (transfers, locks, copy_memory, pause_lock, snapshot_time_lock) = Default::default();
+        Self { transfers, volumes, locks, copy_memory, pause_lock, snapshot_time_lock, data_path, node }
     }
 
     pub fn volumes(&self) -> &VolumeStore {

@@ -60,10 +60,18 @@ impl Command for RelocateService {
                 left_behind.extend(admission.tasks_with_data(service, *slot, from));
             }
         }
+        let companions = if actions.is_empty() { Vec::new() } else { admission.group_companions(service) };
+        for (other, from) in &companions {
+            actions.push(Action::AbandonData { service: other.id, slot: 1, from: *from });
+            if (admission.node_state)(*from) != NodeState::Ready {
+                left_behind.extend(admission.tasks_with_data(other, 1, *from));
+            }
+        }
         let stop = |task| Action::SetDesired { task, desired: DesiredState::Shutdown };
         actions.extend(left_behind.into_iter().map(stop));
         // Other services that mount the same single-node volumes are relocated too, so the write claims them.
-        let volumes = admission.store.linked_volumes(&service.spec);
+        let mut volumes = admission.store.linked_volumes(&service.spec);
+        volumes.extend(companions.iter().flat_map(|(it, _)| admission.store.linked_volumes(&it.spec)));
         let sharing = volumes.iter().flat_map(|volume| admission.store.services_mounting(volume));
         let services = sharing.map(|service| service.id).chain([service.id]).collect();
         Ok(AdmissionDecision::Propose(AdmittedCommand {
@@ -74,7 +82,20 @@ impl Command for RelocateService {
     }
 }
 
-impl Admission<'_> {
+impl<'a> Admission<'a> {
+    /// Returns services that between them mount the other volumes of the service's warm group, with the group's node.
+    fn group_companions(&self, service: &'a Service) -> Vec<(&'a Service, NodeId)> {
+        let store = self.store;
+        let Some((from, group)) = store.copy_group_of(service).and_then(|it| Some((it.owner()?, it))) else {
+            return Vec::new();
+        };
+        let mut left: BTreeSet<&str> = group.volumes().map(|it| it.name.as_str()).collect();
+        let mut abandons =
+            |it: &&Service| it.spec.task.container.volumes().filter(|name| left.remove(*name)).count() > 0;
+        abandons(&service);
+        group.services(store).filter(abandons).map(|it| (it, from)).collect()
+    }
+
     /// Returns the node's tasks that write to the slot's data, or to volumes that are abandoned with it.
     fn tasks_with_data(&self, service: &Service, slot: u32, from: NodeId) -> Vec<TaskId> {
         let owned = self.store.single_node_volumes(&service.spec).filter(|it| it.owner.node == Some(from));

@@ -113,11 +113,10 @@ impl Command for DeployStack {
         })?;
         let networks = trial.deploy_networks(networks)?;
         let volume_names: Vec<String> = volumes.iter().map(|volume| volume.name.clone()).collect();
-        let volumes = trial
-            .volumes_of_kept_services(&services)
-            .into_iter()
-            .chain(trial.deploy_volumes(volumes)?)
-            .collect();
+        let kept_volumes = trial.volumes_of_kept_services(&services);
+        let mut volumes = trial.deploy_volumes(volumes)?;
+        trial.protect_volumes(&mut volumes, &mut services)?;
+        let volumes = kept_volumes.into_iter().chain(volumes).collect();
         let files = trial.deploy_files(files, &services)?;
         backups.map_or(Ok(()), |declared| trial.deploy_backups(&volume_names, declared))?;
         let services = trial.retry_failed_services(services);

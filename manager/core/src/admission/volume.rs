@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use swarm_model::{
     DataOwner, LocalVolume, Mount, NodeId, NodeState, OnNodeLoss, OperatorRole, Service, ServiceSpec,
-    SpecError, SystemFields, Volume, VolumeScope, check_volume_name,
+    SpecError, SystemFields, Volume, VolumeScope, WarmGroup, check_volume_name,
 };
 
 use super::{
@@ -19,8 +19,6 @@ use crate::views::{ApiError, VolumeView, lookup};
 /// The limits for the number and the total size of a volume's labels.
 const MAX_LABELS: usize = 256;
 const MAX_LABEL_BYTES: usize = 64 << 10;
-/// The limit per volume is low, as refreshing each warm (standby) copy pauses the tasks every few seconds.
-const MAX_WARM_COPIES: u32 = 3;
 
 #[derive(Debug, Clone)]
 pub struct CreateVolume {
@@ -102,8 +100,10 @@ impl Command for UpdateVolume {
         if volume.warm_copies == copies {
             return Ok(AdmissionDecision::AlreadyDone(subject));
         }
-        if let Some(other) =
-            store.with_linked_volumes(vec![name.clone()]).iter().find(|it| copies > 0 && **it != name)
+        if let Some(other) = store
+            .with_linked_volumes(vec![name.clone()])
+            .iter()
+            .find(|it| copies > 0 && volume.warm_group.is_none() && **it != name)
         {
             return Err(second_volume_error(&name, other));
         }
@@ -117,7 +117,7 @@ impl Command for UpdateVolume {
         }
         let services = store.services_mounting(&name).map(|service| service.id).collect();
         Ok(AdmissionDecision::Propose(AdmittedCommand {
-            actions: vec![Action::SetWarmCopies { volume: name, copies }],
+            actions: vec![Action::SetWarmCopies { volume: name, copies, group: None }],
             claims: Claims { services, ..Claims::default() },
             subject,
         }))
@@ -137,17 +137,17 @@ pub(super) fn check_labels(labels: &BTreeMap<String, String>) -> Result<(), ApiE
     Ok(())
 }
 
-fn check_warm_copies(scope: VolumeScope, copies: u32) -> Result<(), ApiError> {
+pub(super) fn check_warm_copies(scope: VolumeScope, copies: u32) -> Result<(), ApiError> {
     match scope {
         VolumeScope::PerNode if copies > 0 => Err(ApiError::FailedPrecondition(
             "warm copies are not supported for --per-node volumes, which have different data on \
              each node; omit --warm-copy"
                 .to_owned(),
         )),
-        _ if copies > MAX_WARM_COPIES => Err(ApiError::TooLarge {
+        _ if copies > WarmGroup::MAX_COPIES => Err(ApiError::TooLarge {
             subject: "the number of warm copies (standby copies of a volume)",
             size: copies.into(),
-            limit: MAX_WARM_COPIES.into(),
+            limit: WarmGroup::MAX_COPIES.into(),
         }),
         VolumeScope::Single | VolumeScope::PerNode => Ok(()),
     }
@@ -159,7 +159,7 @@ fn second_volume_error(warm: &str, other: &str) -> ApiError {
     ApiError::FailedPrecondition(format!(
         "volume {warm} has warm copies (standby copies on other nodes), so it must be the task's \
          only volume and cannot be mounted together with volume {other}; keep all data in one volume \
-         and mount its directories with volume-subpath"
+         and mount its directories with volume-subpath, or set x-swarm.warm_copies in a Compose file"
     ))
 }
 
@@ -361,12 +361,19 @@ impl Admission<'_> {
         let volumes: Vec<&Arc<Volume>> = self.store.single_node_volumes(spec).collect();
         let warm = volumes.iter().find(|volume| volume.warm_copies > 0);
         let reject = |text: String| Err(ApiError::FailedPrecondition(text));
-        if let (Some(warm), Some(other)) =
-            (warm, volumes.iter().find(|it| warm.is_some_and(|warm| warm.name != it.name)))
+        let is_warm = spec.on_node_loss() == OnNodeLoss::Warm;
+        let group = |volume: &Volume| volume.warm_group.as_ref().map(|it| it.stack.clone());
+        let is_grouped = warm.is_some_and(|it| it.warm_group.is_some());
+        if is_grouped && !is_warm {
+            // E.g. a one-off container. It delays a failover only while it runs.
+            return Ok(());
+        }
+        if let Some(warm) = warm
+            && let Some(other) =
+                volumes.iter().find(|it| warm.name != it.name && !(is_grouped && group(it) == group(warm)))
         {
             return Err(second_volume_error(&warm.name, &other.name));
         }
-        let is_warm = spec.on_node_loss() == OnNodeLoss::Warm;
         let Some(volume) = warm else {
             return if is_warm {
                 reject(
@@ -392,7 +399,7 @@ impl Admission<'_> {
         let differs = |it: &&Arc<Service>| {
             it.spec.name != spec.name && (it.spec.on_node_loss() == OnNodeLoss::Warm) != is_warm
         };
-        match self.store.services_mounting(&volume.name).find(differs) {
+        match self.store.services_mounting(&volume.name).find(differs).filter(|_| !is_grouped) {
             Some(other) => reject(format!(
                 "{} also mounts volume {}; --on-node-loss warm must be set on both services or on neither",
                 self.describe_service(other),

@@ -21,6 +21,7 @@ pub(crate) struct BackendSource<'a> {
     pub eligible_tasks: &'a dyn Fn(&Service) -> Vec<Arc<Task>>,
     pub observed: &'a TaskObservations,
     pub sleeping_candidates: &'a BTreeSet<ServiceId>,
+    pub held_routes: &'a BTreeMap<ServiceId, swarm_model::Timestamp>,
 }
 
 pub(super) fn service_row(service: &Service, store: &Store, tasks: &BackendSource<'_>) -> RoutedService {
@@ -72,6 +73,7 @@ pub(super) fn service_row(service: &Service, store: &Store, tasks: &BackendSourc
         name: service.spec.name.clone(),
         lifecycle: service.lifecycle(),
         can_sleep: all.sleeping_candidates.contains(&service.id),
+        held_until: all.held_routes.get(&service.id).copied(),
         routes,
     }
 }

@@ -29,6 +29,7 @@ fn flush(routes: &mut Routes, store: &Store, seconds: u64) -> Option<RoutesDelta
         eligible_tasks: &|_| Vec::new(),
         observed: &TaskObservations::default(),
         sleeping_candidates: &[].into(),
+        held_routes: &[].into(),
     };
     let mut effects = Vec::new();
     routes.flush(Timestamp::from_micros(seconds * 1_000_000), store, &tasks, &mut effects);

@@ -18,8 +18,8 @@ use swarm_model::{
 use super::Context;
 use super::timers::{Timer, Timers};
 use crate::dispatcher::{
-    Assignments, ConnectionHolds, DrainGates, FileDispatcher, Mesh, NETWORKS_FORMAT, NetworkDispatcher,
-    ROUTES_FORMAT, RouteTasks, Routes, TaskFiles,
+    Assignments, ConnectionHolds, DrainGates, FileDispatcher, LostTasks, Mesh, NETWORKS_FORMAT,
+    NetworkDispatcher, ROUTES_FORMAT, RouteTasks, Routes, TaskFiles,
 };
 use crate::interface::{Effect, SessionId};
 use crate::observed::fleet::Liveness;
@@ -40,6 +40,7 @@ pub(crate) struct Dispatcher {
     auth_targets: BTreeSet<(ServiceId, u16)>,
     drain_gates: DrainGates,
     connection_holds: ConnectionHolds,
+    lost_tasks: LostTasks,
     /// The first version of the route table that shows whether a service is asleep.
     sleep_versions: BTreeMap<ServiceId, u64>,
     /// Whether tasks on nodes that have not reported yet are presumed to be running.
@@ -62,6 +63,7 @@ impl Dispatcher {
             auth_targets: route_rows::auth_targets(store),
             drain_gates: DrainGates::default(),
             connection_holds: ConnectionHolds::default(),
+            lost_tasks: LostTasks::default(),
             sleep_versions: BTreeMap::new(),
             presumes_running: false,
             managers: raft_membership::manager_addresses(store),
@@ -74,6 +76,7 @@ impl Dispatcher {
         store.services().for_each(|it| mesh.set_service(it.id, &it.ports, it.spec.session_affinity, &[]));
         store.terminating_services().for_each(|service| networks.add_removed_service(service, store));
         store.tasks().for_each(|task| networks.set_task(task, task.outcome.is_none()));
+        store.tasks().for_each(|task| dispatcher.lost_tasks.record(task));
         dispatcher
     }
 
@@ -87,6 +90,7 @@ impl Dispatcher {
             cx.effects.push(Effect::Session { session, message });
         }
         self.assignments.open(node, session);
+        self.lost_tasks.new_agents.push(node);
         self.files.open(node, session, format, cx.store);
         self.mesh.set_agent_format(node, session, format);
         self.connect_tables(node, session, Some(format));
@@ -233,6 +237,7 @@ impl Dispatcher {
         if self.mesh.is_sending() {
             self.flush_networks(observed, cx);
             self.flush_routes(observed, cx);
+            self.lost_tasks.flush(observed, store, cx.now, cx.effects);
             let acknowledged = [self.mesh.acknowledged_by_all(), self.networks.acknowledged_by_all()];
             for task in self.drain_gates.release_ready_tasks(acknowledged, cx.now) {
                 self.mark_assignment(task, store);
@@ -299,6 +304,7 @@ impl Dispatcher {
                 eligible_tasks: &offered,
                 observed: &observed.tasks,
                 sleeping_candidates: &self.assignments.sleeping_candidates,
+                held_routes: &observed.failovers.held_routes,
             },
             cx.effects,
         );

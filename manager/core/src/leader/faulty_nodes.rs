@@ -56,7 +56,7 @@ fn nodes_at_fault(observed: &ObservedState, store: &Store) -> BTreeSet<NodeId> {
     for node in store.nodes().map(|node| node.id) {
         for fault in observed.reported_faults(node) {
             match fault.scope {
-                FaultScope::Backends => drop(blamed.insert(node)),
+                FaultScope::Backends | FaultScope::DeadDisk { .. } => drop(blamed.insert(node)),
                 FaultScope::Peer(index) => {
                     let peer = store.node_by_index(index).filter(|peer| observed.expects_tunnel_to(*peer));
                     tunnels.extend(peer.map(|peer| (node, peer)));
@@ -73,7 +73,7 @@ pub(super) fn has_traffic_fault(observed: &ObservedState, node: NodeId) -> bool 
     observed
         .reported_faults(node)
         .iter()
-        .any(|it| matches!(it.scope, FaultScope::Backends | FaultScope::Peer(_)))
+        .any(|it| it.scope.affects_backends() || matches!(it.scope, FaultScope::Peer(_)))
 }
 
 /// Returns the nodes that have more broken tunnels than one of their peers. A single broken tunnel implicates neither

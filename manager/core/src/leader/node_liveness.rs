@@ -29,6 +29,9 @@ impl Leader {
             self.shutdowns.recheck_downtime(node);
             cx.change_tracker.mark_changed(node);
         }
+        if !found.lost_nodes.is_empty() {
+            self.check_failovers(cx);
+        }
         for lost in found.lost_nodes {
             let cause = self.observed.fleet.downtime_cause(lost.node).flatten();
             tracing::warn!(node.id = %lost.node, ?cause, "node is down: heartbeat timed out");

@@ -140,6 +140,9 @@ pub(crate) struct Planner {
     replaced_outliers: BTreeMap<ServiceId, outliers::Replacements>,
 }
 
+/// A stack has at most 500 services. Further dirty services are planned in the order of their IDs.
+const MAX_ORDERED_SERVICES: usize = 512;
+
 impl Planner {
     /// Creates a planner that will reconcile every service.
     pub fn new(fleet: &Fleet, store: &Store, now: Timestamp) -> Self {
@@ -181,8 +184,12 @@ impl Planner {
             return moves;
         }
         self.decide_sleep(&mut draft);
+        let mut ordered: Vec<_> = self.dirty_services.iter().take(MAX_ORDERED_SERVICES).copied().collect();
+        ordered.sort_by_cached_key(|id| store.service(*id).map(|it| crate::placement::placement_order(it)));
+        let mut ordered = ordered.into_iter();
         while !draft.is_full()
-            && let Some(service) = self.dirty_services.pop_first()
+            && let Some(service) =
+                ordered.find(|it| self.dirty_services.remove(it)).or_else(|| self.dirty_services.pop_first())
         {
             if claims.changes_service(service) {
                 draft.postponed_services.push(service);

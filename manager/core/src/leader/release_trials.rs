@@ -220,7 +220,7 @@ fn is_settled(service: &Service, since: Timestamp, observed: &ObservedState, sto
         || service.lifecycle().stops_tasks()
     {
         return !(observed.is_server_down(service, since)
-            && (service.spec.keeps_data() || service.updated_at >= since));
+            && (service.spec.has_local_data() || service.updated_at >= since));
     }
     rolled_out_at(service, observed, store).is_some()
 }

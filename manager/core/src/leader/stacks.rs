@@ -181,7 +181,7 @@ impl DeploymentCheck<'_> {
         let mut updated = services.filter_map(|it| {
             Some((it, it.update.as_ref().filter(|it| it.started_at >= stack.status.since)?))
         });
-        let may_migrate = updated.clone().any(|(service, _)| service.spec.keeps_data());
+        let may_migrate = updated.clone().any(|(service, _)| service.spec.has_local_data());
         updated.any(|(service, update)| {
             let serves = |task: &Arc<Task>| {
                 self.observed.serving.is_running(task.id) && !fails_requests(service, task.revision)
@@ -202,7 +202,8 @@ impl DeploymentCheck<'_> {
             let is_slow = observed.is_some_and(|it| it.status.health.is_some() && it.crash.is_none());
             // A task with data or a paused update is not stopped when it is late, so it may still become ready.
             let is_left_running = store.service(task.service).is_some_and(|it| {
-                it.spec.keeps_data() || it.update.as_ref().is_some_and(|it| it.state == UpdateState::Paused)
+                it.spec.has_local_data()
+                    || it.update.as_ref().is_some_and(|it| it.state == UpdateState::Paused)
             });
             // Ignore a task whose predecessor still runs, because the service's own update then rolls it back.
             let has_predecessor = store

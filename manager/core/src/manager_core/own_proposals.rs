@@ -164,6 +164,7 @@ impl ManagerCore {
             background.awaited_index = self.consensus.last_index();
         }
         if let Some(leader) = &mut self.leader {
+            leader.observed.dns_failures.clone_from(background.dns_failures());
             leader.background = background;
         }
     }

@@ -39,6 +39,7 @@ pub enum ReportFreshness {
 impl ObservedState {
     /// Stores a health report. Returns whether the faults or the freshness of the report changed.
     pub fn record_health(&mut self, node: NodeId, report: HealthReport, now: Timestamp) -> bool {
+        self.failovers.record_health(node, &report, now);
         let known = &mut self.node_facts.entry(node).or_default().health;
         let has_changed = known
             .as_ref()
@@ -67,7 +68,9 @@ impl ObservedState {
     /// The reason why no task can start on the node, from its last report.
     pub fn start_error(&self, node: NodeId) -> Option<String> {
         let faults = &self.node_facts.get(&node)?.health.as_ref()?.report.faults;
-        let fault = faults.iter().find(|fault| fault.scope == FaultScope::NewTasks);
+        let fault = faults
+            .iter()
+            .find(|fault| matches!(fault.scope, FaultScope::NewTasks | FaultScope::DeadDisk { .. }));
         fault.map(|fault| fault.detail.clone())
     }
 

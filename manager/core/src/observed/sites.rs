@@ -69,7 +69,7 @@ impl ObservedState {
             store.with_siblings(server).any(|it| it.spec.depends_on.contains_key(&server.spec.name))
         };
         store.with_siblings(service).any(|it| {
-            is_off(it) && self.is_server_down(it, since) && (it.spec.keeps_data() || has_dependant(it))
+            is_off(it) && self.is_server_down(it, since) && (it.spec.has_local_data() || has_dependant(it))
         })
     }
 

@@ -31,7 +31,7 @@ pub(super) fn has_agent_deadline(task: &SlotTask<'_>, target: &TargetSpec<'_>) -
 /// new task may be migrating data or be the only replica.
 pub(super) fn pauses_on_timeout(slot: &Slot<'_>, target: &TargetSpec<'_>) -> bool {
     let spec = &target.service.spec;
-    let is_alone = spec.keeps_data() || spec.mode.slot_count() == Some(1);
+    let is_alone = spec.has_local_data() || spec.mode.slot_count() == Some(1);
     let is_new = |task: &SlotTask<'_>| target.is_of_update(task.revision) && task.awaits_readiness();
     is_alone && target.update_order() == UpdateOrder::StopFirst && slot.live_tasks().any(is_new)
 }
@@ -107,7 +107,8 @@ pub(super) fn missing_port_status<'a>(
     let status = slot.current_task(target).filter(|_| is_unfinished)?.observed?.status;
     let ports = status.ports.as_ref().filter(|_| status.has_missing_port())?;
     let timeout = target.service.spec.readiness.timeout();
-    let has_closed = ports.missing_ports.is_subset(&ports.open_ports) && !target.service.spec.keeps_data();
+    let has_closed =
+        ports.missing_ports.is_subset(&ports.open_ports) && !target.service.spec.has_local_data();
     Some((&status.message, if has_closed { timeout.min(PORT_REOPEN_TIMEOUT) } else { timeout }))
 }
 

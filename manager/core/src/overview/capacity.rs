@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use swarm_model::{Availability, Node, NodeId, Resources, Service, Timestamp};
 
+use super::node_loss::{NodeLoss, SiteOutage, sites};
 use super::quorum::QuorumRisks;
 use super::shortfalls::describe;
 use super::sizing::{Sizing, compose_lines};
@@ -63,6 +64,7 @@ pub struct NodeCapacity {
     pub can_lose: bool,
     /// Whether the node could be removed with a margin, and no task or data depends on it.
     pub can_spare: bool,
+    pub outages: Vec<SiteOutage>,
     /// Set only in a report on one node.
     pub quorum_risks: QuorumRisks,
 }
@@ -72,7 +74,10 @@ impl CapacityReport {
         let trial = TrialPlacement::new(view.store.whole(), view.observed, view.plan_state, now);
         let quorum_risks = QuorumRisks::without_node(view, node.id);
         Self {
-            nodes: vec![NodeCapacity { quorum_risks, ..node_capacity(view, &trial, node, now) }],
+            nodes: vec![NodeCapacity {
+                quorum_risks,
+                ..node_capacity(view, &trial, &sites(view), node, now)
+            }],
             ..Self::default()
         }
     }
@@ -92,7 +97,9 @@ impl CapacityReport {
         }
         if TrialPlacement::is_affordable(whole, view.plan_state) {
             let trial = TrialPlacement::new(whole, view.observed, view.plan_state, now);
-            report.nodes = trial.working_nodes().map(|node| node_capacity(view, &trial, node, now)).collect();
+            let sites = sites(view);
+            report.nodes =
+                trial.working_nodes().map(|node| node_capacity(view, &trial, &sites, node, now)).collect();
             report.nodes.sort_by(|a, b| a.name.cmp(&b.name));
             report.summary = summarize_nodes(view, &report.nodes);
         } else {
@@ -137,12 +144,15 @@ fn service_size(
 fn node_capacity(
     view: &LeaderView<'_>,
     trial: &TrialPlacement<'_>,
+    sites: &[Vec<&Service>],
     node: &Node,
     now: Timestamp,
 ) -> NodeCapacity {
     let (scheduler, memory) = (&view.plan_state.scheduler, &view.observed.memory);
+    let shortfalls = trial.without_node(node.id);
+    let outages = NodeLoss { view, node: node.id, shortfalls: &shortfalls }.outages(sites);
     let (with_data, unplaced): (Vec<_>, Vec<_>) =
-        trial.without_node(node.id).into_iter().partition(|it| it.cause == ShortfallCause::Data);
+        shortfalls.into_iter().partition(|it| it.cause == ShortfallCause::Data);
     let others: Vec<&Node> = trial
         .working_nodes()
         .filter(|it| it.id != node.id && it.spec.availability == Availability::Active)
@@ -166,6 +176,7 @@ fn node_capacity(
             .filter_map(|it| Some(view.store.service(it.service)?.spec.name.clone()))
             .collect(),
         can_lose,
+        outages,
         quorum_risks: QuorumRisks::default(),
         can_spare: can_lose
             && unplaced.is_empty()
@@ -208,7 +219,13 @@ fn summarize_nodes(view: &LeaderView<'_>, nodes: &[NodeCapacity]) -> Vec<String>
         .map(|it| format!("These nodes have no current memory report: {it}."));
     let quorum = (view.store.managers().count() < 3)
         .then(|| "With fewer than three managers, no task is replaced while a manager is down.".to_owned());
-    [lose, spare].into_iter().chain(pinned).chain(unknown).chain(quorum).collect()
+    let stops = names(|it| it.outages.iter().any(|it| it.seconds.is_none()))
+        .map(|it| format!("Some services stay down after the loss of: {it}."));
+    let has_routes = view.store.services().any(|it| it.spec.has_route_backends());
+    let address = (has_routes && view.store.proxy_settings().dns_names.is_empty()).then(|| {
+        "Visitors avoid a lost node only with a load balancer, a floating address or `swarmctl cluster update --dns-names`.".to_owned()
+    });
+    stops.into_iter().chain([lose, spare]).chain(pinned).chain(unknown).chain(quorum).chain(address).collect()
 }
 
 fn summarize_history(services: &[ServiceSize]) -> String {

@@ -41,6 +41,7 @@ pub(super) fn cluster_problems(view: &LeaderView<'_>, now: Timestamp) -> Vec<Pro
         stalled_upgrade_problem(view, now),
         webhook_problem(view, now),
         no_proxy_problem(view, now),
+        super::failovers::dns_problem(view, now),
         cluster_backup_problem(view, now),
     ];
     cluster_wide
@@ -283,7 +284,7 @@ fn stalled_upgrade_problem(view: &LeaderView<'_>, now: Timestamp) -> Option<Prob
     })
 }
 
-fn volume_subject(volume: &Volume) -> Subject {
+pub(super) fn volume_subject(volume: &Volume) -> Subject {
     Subject { kind: ObjectKind::Volume, id: volume.name.clone(), name: volume.name.clone() }
 }
 
@@ -406,7 +407,8 @@ fn warm_copy_problem(view: &LeaderView<'_>, volume: &Volume, now: Timestamp) -> 
     let late = (volume.warm_copies > 0).then(|| view.warm_copies(volume)).into_iter().flatten();
     // A standby copy that has never completed is not late, because the initial transfer has no time limit.
     let late = late.filter_map(|copy| Some((copy.copied_at?, copy)));
-    let late = late.filter(|(at, _)| now.since(*at) > MAX_WARM_COPY_AGE).min_by_key(|(at, _)| *at);
+    let limit = volume.warm_group.as_ref().map_or(MAX_WARM_COPY_AGE, |it| it.max_lag.min(MAX_WARM_COPY_AGE));
+    let late = late.filter(|(at, _)| now.since(*at) > limit).min_by_key(|(at, _)| *at);
     let (since, cause) = match (late, missing) {
         (Some((at, copy)), _) => {
             let why = if copy.problem.is_empty() { String::new() } else { format!(": {}", copy.problem) };

@@ -92,7 +92,7 @@ fn node_problems(faults: &[LocatedFault<'_>], now: Timestamp) -> Vec<Problem> {
 
 /// Reports faults that take a node's tasks out of load balancing. Disk faults list services left without a task.
 fn backend_problems(view: &LeaderView<'_>, faults: &[LocatedFault<'_>], now: Timestamp) -> Vec<Problem> {
-    let faults = faults.iter().filter(|(_, fault, _)| fault.scope == FaultScope::Backends);
+    let faults = faults.iter().filter(|(_, fault, _)| fault.scope.affects_backends());
     let failing_disks: BTreeSet<NodeId> = faults
         .clone()
         .filter(|(_, fault, _)| fault.check == NodeCheck::Disk)
@@ -113,7 +113,7 @@ fn backend_problems(view: &LeaderView<'_>, faults: &[LocatedFault<'_>], now: Tim
         let id = format!("{state} {}", node.id);
         let mut problem = Problem::new(id, nodes::node_subject(node), state, now, (*message).to_owned());
         problem.remedies.push(Remedy::on_host(&wording::node_name(node), command));
-        if is_disk {
+        if is_disk && fault.scope == FaultScope::Backends {
             // A completely full disk fails writes too.
             problem.remedies.extend(nodes::full_disk_remedies());
         }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use swarm_model::{
-    Availability, DowntimeCause, FaultScope, Node, NodeCheck, NodeFault, NodeState, ObjectKind, Timestamp,
+    Availability, DowntimeCause, Node, NodeCheck, NodeFault, NodeState, ObjectKind, Timestamp,
 };
 
 use super::identity;
@@ -84,7 +84,9 @@ pub(super) fn node_problem(
             remedies.push(Remedy::on_host(&name, "swarmctl cluster doctor"));
             let is_warning = !fleet.has_start_error(node.id);
             // A failing disk is reported as a separate problem.
-            if is_warning && view.observed.reported_faults(node.id).iter().any(is_failing_disk) {
+            if (is_warning || view.observed.failovers.dead_disks.contains_key(&node.id))
+                && view.observed.reported_faults(node.id).iter().any(is_failing_disk)
+            {
                 return None;
             }
             Some(Problem { is_warning, ..new("gets no new tasks", now, message, remedies) })
@@ -110,7 +112,7 @@ pub(super) fn full_disk_remedies() -> Vec<Remedy> {
 }
 
 fn is_failing_disk(fault: &NodeFault) -> bool {
-    (fault.check, fault.scope) == (NodeCheck::Disk, FaultScope::Backends)
+    fault.check == NodeCheck::Disk && fault.scope.affects_backends()
 }
 
 /// Reports a host that announced its shutdown, if it is a manager or if tasks wait for it.

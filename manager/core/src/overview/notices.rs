@@ -135,8 +135,8 @@ pub(super) fn oom_notice(view: &LeaderView<'_>, node: &Node, now: Timestamp) -> 
         .filter_map(|id| view.store.task(*id))
         .filter(|it| it.is_live())
         .filter_map(|it| view.store.service(it.service));
-    if let Some(service) =
-        victims.find(|it| view.store.nodes().len() > 1 && !it.spec.keeps_data() && !it.spec.is_standalone())
+    if let Some(service) = victims
+        .find(|it| view.store.nodes().len() > 1 && !it.spec.has_local_data() && !it.spec.is_standalone())
     {
         let remedy = Remedy::on_any_host(format!("swarmctl service update --force {}", service.spec.name));
         notice

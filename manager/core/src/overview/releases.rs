@@ -94,7 +94,7 @@ pub(super) fn failing_release(view: &LeaderView<'_>, front: &Service, now: Times
     total.outage(Timestamp::ZERO, FAILURE_PERIOD)?;
     let behind = observed.services_behind(front, store);
     let releases = behind.iter().filter_map(|it| Release::of(it));
-    let release = releases.max_by_key(|it| (it.update.started_at, !it.service.spec.keeps_data()))?;
+    let release = releases.max_by_key(|it| (it.update.started_at, !it.service.spec.has_local_data()))?;
     let (started_at, ended_at) = (release.update.started_at, release.ended_at(now));
     // Failures before the first task of the release ran are those of the previous version.
     let tasks =
@@ -109,7 +109,7 @@ pub(super) fn failing_release(view: &LeaderView<'_>, front: &Service, now: Times
             .any(|it| it.spec.readiness.ignores_requests || it.lifecycle().is_off())
         && !store
             .with_siblings(front)
-            .any(|it| it.spec.keeps_data() && observed.is_server_down(it, started_at));
+            .any(|it| it.spec.has_local_data() && observed.is_server_down(it, started_at));
     let [subject, site] = [release.service, front].map(|it| Subject::service(it.id, &it.spec.name));
     let cause =
         format!("most requests to {} have got a server error since {}", site.name, release.describe(store));

@@ -11,7 +11,7 @@ use swarm_model::{
 use super::host_ports;
 use crate::observed::volumes::ObservedVolumes;
 use crate::scheduler::supports_platform;
-use crate::store::Store;
+use crate::store::{CopyGroup, Store};
 
 mod restores;
 
@@ -396,17 +396,26 @@ impl<'a> MovePlanner<'a> {
         Ok(to)
     }
 
-    /// Chooses a node for another standby copy of a volume, on which the volume's tasks could run after a failover.
-    pub fn node_for_warm_copy(&self, volume: &Volume, owner: NodeId) -> Result<NodeId, String> {
-        let volumes = BTreeSet::from([volume.name.clone()]);
-        let next_owner = volume.moving.as_ref().map(|moving| moving.to);
-        let others = self.store.nodes().filter(|node| {
-            ![Some(owner), next_owner].contains(&Some(node.id))
-                && !volume.copies.contains_key(&node.id)
-                && !volume.stale_copies.contains(&node.id)
-        });
-        let needs = self.required_load(&volumes, owner);
-        self.node_with_most_space(&volumes, &needs, others, &mut BTreeMap::new(), true)
+    /// Chooses a node for another standby copy of a group, on which its tasks could run after a failover. A node that has
+    /// some of the volumes comes first.
+    pub fn node_for_warm_copy(&self, group: &CopyGroup<'_>, owner: NodeId) -> Result<NodeId, String> {
+        let volumes = group.volumes().map(|it| it.name.clone()).collect();
+        let may_store = |volume: &Volume, node: NodeId| {
+            volume.moving.as_ref().is_none_or(|it| it.to != node)
+                && volume.copies.get(&node).is_none_or(|it| !it.dropped)
+                && !volume.stale_copies.contains(&node)
+        };
+        let others = || {
+            self.store.nodes().filter(|it| {
+                it.id != owner
+                    && !group.is_whole_on(it.id)
+                    && group.volumes().all(|volume| may_store(volume, it.id))
+            })
+        };
+        let (needs, loads) = (self.required_load(&volumes, owner), &mut BTreeMap::new());
+        let begun = others().filter(|it| group.copies_on(it.id).next().is_some());
+        self.node_with_most_space(&volumes, &NodeLoad { disk_bytes: 0, ..needs.clone() }, begun, loads, true)
+            .or_else(|_| self.node_with_most_space(&volumes, &needs, others(), loads, true))
     }
 
     /// Returns the node with the most free disk space among the `nodes` that can accept the volumes. Nodes without another

@@ -52,6 +52,23 @@ impl PlanState {
     }
 }
 
+/// Sorts the most constrained services first, because a single replica never moves to make room for a later one.
+pub(crate) fn placement_order(service: &Service) -> impl Ord + use<> {
+    let (task, placement) = (&service.spec.task, &service.spec.task.placement);
+    let rules =
+        placement.constraints.len() + placement.devices.len() + task.container.generic_resources.len();
+    let size = (task.reservations.memory_bytes, task.reservations.cpu_nanos);
+    (
+        std::cmp::Reverse((
+            service.spec.mode.is_global(),
+            rules,
+            placement.max_replicas_per_node.is_some(),
+            size,
+        )),
+        service.id,
+    )
+}
+
 /// Builds the scheduler request for a revision. Returns `None` if the revision is no longer stored.
 pub(crate) fn placement_request<'a>(
     store: &Store,

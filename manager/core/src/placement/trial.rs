@@ -340,7 +340,7 @@ fn placed_task(store: &Store, service: ServiceId, slot: u32) -> Option<&Task> {
     placed.max_by_key(|task| (task.created_at, task.id)).map(|task| &**task)
 }
 
-/// The leader plans services by ID, and a sidecar after its primary task.
-fn planning_order(task: &TrialTask<'_>) -> (bool, ServiceId, u32) {
-    (task.service.spec.primary_service().is_some(), task.service.id, task.slot)
+/// The leader plans a sidecar after its primary task.
+fn planning_order(task: &TrialTask<'_>) -> impl Ord + use<> {
+    (task.service.spec.primary_service().is_some(), super::placement_order(task.service), task.slot)
 }

@@ -393,6 +393,9 @@ pub(crate) enum Action {
         files: std::collections::BTreeMap<String, swarm_model::FallbackFile>,
     },
     SetWarmCopies {
+        /// The group that the volume joins. Without copies, it leaves its group.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        group: Option<swarm_model::WarmGroup>,
         volume: String,
         copies: u32,
     },
@@ -413,6 +416,9 @@ pub(crate) enum Action {
     /// `lost_at`.
     #[serde(rename = "TakeOverVolume")]
     FailOverVolume {
+        /// For the audit event.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        lost: Option<swarm_model::LostWrites>,
         volume: String,
         to: NodeId,
         lost_at: Timestamp,

@@ -319,11 +319,13 @@ impl Store {
             Action::UpdateTransientMount { volume, labels, hold } => {
                 self.update_transient_mount(stamp, volume, labels, hold.as_deref())
             }
-            Action::SetWarmCopies { volume, copies } => Ok(self.set_warm_copies(stamp, &volume, copies)),
+            Action::SetWarmCopies { volume, copies, group } => {
+                Ok(self.set_warm_copies(stamp, &volume, copies, group))
+            }
             Action::AddCopy { volume, node } => Ok(self.add_warm_copy(stamp, &volume, node)),
             Action::DropCopy { volume, node } => Ok(self.drop_warm_copy(&volume, node)),
             Action::ForgetWarmCopy { volume, node, id } => Ok(self.forget_warm_copy(&volume, node, id)),
-            Action::FailOverVolume { volume, to, lost_at, copied_at } => {
+            Action::FailOverVolume { volume, to, lost_at, copied_at, lost: _ } => {
                 Ok(self.fail_over_volume(stamp, &volume, to, (lost_at, copied_at)))
             }
             Action::CreateNetwork(network) => self.create_network(stamp, *network),

@@ -51,7 +51,7 @@
 //!   of routes; the replacement of outliers; updates that fail by their requests; images in cluster backups; rebuilds;
 //!   verifications of backups; nodes whose MTU is too small for IPv6; failed volume operations; empty entrypoints
 //!   and unset variables, which clients omit in older formats (`empty_values` in the model).
-//! - 16: the conversion of transient mounts.
+//! - 16: the conversion of transient mounts; expected ports and second tries; groups of warm volumes; DNS names.
 
 #[macro_use]
 mod macros;
@@ -201,11 +201,13 @@ enums! {
         #[since(14, "volumes backed by a host path")] SetVolumeHostPath { volume, directory },
         #[since(16, "transient mounts")] UpdateTransientMount { volume, labels, hold },
         #[since(15, "fallback files")] SetFallbackFiles { volume, files },
-        #[since(7, "--warm-copy")] SetWarmCopies { volume, copies },
+        #[since(7, "--warm-copy")] SetWarmCopies { volume, copies, #[since(16, "x-swarm.warm_copies")] group },
         #[since(7, "--warm-copy")] AddCopy { volume, node },
         #[since(7, "--warm-copy")] DropCopy { volume, node },
         #[since(7, "--warm-copy")] ForgetWarmCopy { volume, node, id },
-        #[since(7, "--warm-copy")] FailOverVolume { volume, to, lost_at, copied_at },
+        #[since(7, "--warm-copy")] FailOverVolume {
+            volume, to, lost_at, copied_at, #[since(16, "lost writes in events")] lost
+        },
         #[since(8, "network create")] CreateNetwork(network),
         #[since(8, "network create")] RemoveNetwork { network },
         #[since(9, "stack deploy")] DeployStack(deployment),
@@ -465,7 +467,9 @@ structs! {
     }
     Rebuild { started_at, backup_at, former_nodes, replacements }
     DockerSettings { subnet_pools, subnet_size, docker_as_sent }
-    ProxySettings { options, constraints }
+    ProxySettings {
+        options, constraints, #[since(16, "--dns-names")] dns_names, #[since(16, "--dns-names")] is_dns_paused
+    }
     ProxyOptions { trusted_proxies, proxy_protocol, http_port, https_port }
     AnnouncedProblem { title, is_warning, #[since(14, "cluster update --alert-format")] labels }
     JoinSecrets { worker, manager }
@@ -514,6 +518,7 @@ structs! {
         #[since(7, "--warm-copy")] warm_copies,
         #[since(7, "--warm-copy")] copies,
         #[since(7, "--warm-copy")] failover,
+        #[since(16, "x-swarm.warm_copies")] warm_group,
         #[since(14, "volumes backed by a host path")] host_path,
         #[since(15, "fallback files")] fallback_files,
         #[since(13, "cluster restore with warm (standby) volume copies")] owner_unverified,
@@ -530,6 +535,8 @@ structs! {
     FallbackFiles { version, files }
     FallbackFile { content, uid, gid, mode }
     WarmCopy { id, dropped }
+    WarmGroup { stack, max_lag }
+    LostWrites { since, until }
     Failover { from, at, lost_at, copied_at }
     BackupSchedule {
         location, every, keep, pre_command, by, last_success_at, failure,
@@ -613,7 +620,11 @@ structs! {
         #[since(13, "a name that Docker Swarm does not accept", needs_newer_name_rule)] stack,
         base, revision, status, parts, #[since(14, "--preview")] preview
     }
-    VolumeSpec { name, labels, scope, warm_copies, #[since(14, "volumes backed by a host path")] host_path }
+    VolumeSpec {
+        name, labels, scope, warm_copies,
+        #[since(14, "volumes backed by a host path")] host_path,
+        #[since(16, "x-swarm.warm_copies")] max_lag
+    }
 }
 enums! {
     StackState { Deploying, Done, Failed, RollingBack, RolledBack, Removing }

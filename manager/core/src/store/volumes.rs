@@ -6,6 +6,9 @@
 mod fallback;
 mod ownership;
 mod trash;
+mod warm_groups;
+
+pub(crate) use warm_groups::CopyGroup;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

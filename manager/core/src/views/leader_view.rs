@@ -85,7 +85,7 @@ impl LeaderView<'_> {
         NodeView {
             node: node.clone(),
             state: self.observed.fleet.state(node.id),
-            message: self.observed.fleet.explain_state(node.id),
+            message: self.observed.explain_state(node.id),
             health: self.node_health(node.id),
             away_since: self.observed.fleet.away_since(node.id),
             state_since: self.observed.fleet.state_since(node.id),

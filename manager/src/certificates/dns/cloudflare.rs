@@ -1,8 +1,9 @@
-//! Changes TXT records through version 4 of Cloudflare's API.
+//! Changes records through version 4 of Cloudflare's API.
 
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -78,6 +79,10 @@ struct ListedRecord {
     id: String,
     name: String,
     content: String,
+    #[serde(default)]
+    proxied: bool,
+    #[serde(default)]
+    ttl: u32,
 }
 
 impl Cloudflare {
@@ -143,6 +148,57 @@ impl Cloudflare {
             }
         }
         Ok(())
+    }
+
+    pub async fn texts(&self, zone: &Zone, name: &str) -> Result<Vec<String>, DnsError> {
+        Ok(self
+            .records(zone, "TXT", name)
+            .await?
+            .iter()
+            .map(|it| it.content.trim_matches('"').to_owned())
+            .collect())
+    }
+
+    pub async fn addresses(&self, zone: &Zone, name: &str) -> Result<BTreeSet<IpAddr>, DnsError> {
+        Ok(self.address_records(zone, name).await?.into_iter().map(|(address, _)| address).collect())
+    }
+
+    /// Adds before it deletes. New records go through Cloudflare's proxy if an existing one does.
+    pub async fn set_addresses(
+        &self,
+        zone: &Zone,
+        name: &str,
+        wanted: &BTreeSet<IpAddr>,
+        obsolete: &BTreeSet<IpAddr>,
+    ) -> Result<(), DnsError> {
+        let existing = self.address_records(zone, name).await?;
+        let proxied = existing.iter().any(|(_, it)| it.proxied);
+        // Proxied records have the automatic TTL, which is written as 1.
+        let ttl = if proxied { 1 } else { swarm_model::ProxySettings::DNS_TTL_SECONDS };
+        for address in wanted {
+            let (kind, url) =
+                (if address.is_ipv4() { "A" } else { "AAAA" }, self.url(&["zones", &zone.id, "dns_records"]));
+            match existing.iter().find(|(it, _)| it == address) {
+                None => self.send(Method::POST, url, Some(json!({ "type": kind, "name": name, "content": address, "ttl": ttl, "proxied": proxied }))).await?,
+                Some((_, it)) if !proxied && it.ttl != ttl => self.send(Method::PATCH, self.url(&["zones", &zone.id, "dns_records", &it.id]), Some(json!({ "ttl": ttl }))).await?,
+                Some(_) => continue,
+            };
+        }
+        for (_, record) in existing.iter().filter(|(it, _)| obsolete.contains(it)) {
+            self.send(Method::DELETE, self.url(&["zones", &zone.id, "dns_records", &record.id]), None)
+                .await?;
+        }
+        Ok(())
+    }
+
+    async fn address_records(
+        &self,
+        zone: &Zone,
+        name: &str,
+    ) -> Result<Vec<(IpAddr, ListedRecord)>, DnsError> {
+        let all =
+            self.records(zone, "A", name).await?.into_iter().chain(self.records(zone, "AAAA", name).await?);
+        Ok(all.filter_map(|it| Some((it.content.parse().ok()?, it))).collect())
     }
 
     async fn records(&self, zone: &Zone, kind: &str, name: &str) -> Result<Vec<ListedRecord>, DnsError> {

@@ -50,7 +50,7 @@ impl Resolver {
         Ok((self.cname(&wildcard).await?.as_ref() != Some(&target)).then_some(target))
     }
 
-    async fn cname(self, name: &str) -> Result<Option<String>, DnsError> {
+    pub(super) async fn cname(self, name: &str) -> Result<Option<String>, DnsError> {
         let servers = match self.0 {
             Some(server) => vec![server],
             None => system_servers().await,

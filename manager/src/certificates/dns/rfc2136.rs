@@ -1,9 +1,10 @@
-//! Changes TXT records with dynamic updates (RFC 2136) that are signed with TSIG (RFC 8945).
+//! Changes records with dynamic updates (RFC 2136) that are signed with TSIG (RFC 8945).
 //!
 //! The signature of a response is not verified. Only its status is read, and the CA checks the record itself.
 
+use std::collections::BTreeSet;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use base64::Engine;
@@ -119,22 +120,69 @@ impl Rfc2136 {
     pub async fn change(&self, change: Change, zone: &Zone, name: &str, value: &str) -> Result<(), DnsError> {
         let text = TXT::try_new([value.as_bytes()].into_iter());
         let data = RData::TXT(text.map_err(|_| DnsError::InvalidName(name.to_owned()))?);
-        let mut record = Record::from_rdata(wire_name(name)?, TTL_SECONDS, data);
-        match change {
-            Change::Add => {}
-            Change::Delete => (record.dns_class, record.ttl) = (DNSClass::NONE, 0),
+        self.update(zone, name, "TXT", TTL_SECONDS, vec![(change, data)]).await
+    }
+
+    pub async fn texts(&self, name: &str) -> Result<Vec<String>, DnsError> {
+        let response = query::query(self.address().await?, name, RecordType::TXT).await?;
+        let text = |data: &RData| match data {
+            RData::TXT(it) => String::from_utf8(it.txt_data.concat()).ok(),
+            _ => None,
+        };
+        Ok(answers(&response, name).filter_map(text).collect())
+    }
+
+    pub async fn addresses(&self, name: &str) -> Result<BTreeSet<IpAddr>, DnsError> {
+        let (server, mut found) = (self.address().await?, BTreeSet::new());
+        for kind in [RecordType::A, RecordType::AAAA] {
+            found.extend(answers(&query::query(server, name, kind).await?, name).filter_map(RData::ip_addr));
         }
+        Ok(found)
+    }
+
+    /// The update is atomic and repeats all wanted addresses, so even a late one leaves the name with records.
+    pub async fn set_addresses(
+        &self,
+        zone: &Zone,
+        name: &str,
+        wanted: &BTreeSet<IpAddr>,
+        obsolete: &BTreeSet<IpAddr>,
+    ) -> Result<(), DnsError> {
+        let changes = wanted
+            .iter()
+            .map(|it| (Change::Add, RData::from(*it)))
+            .chain(obsolete.iter().map(|it| (Change::Delete, RData::from(*it))));
+        let changes = changes.collect();
+        self.update(zone, name, "A and AAAA", swarm_model::ProxySettings::DNS_TTL_SECONDS, changes).await
+    }
+
+    async fn update(
+        &self,
+        zone: &Zone,
+        name: &str,
+        kinds: &str,
+        ttl: u32,
+        changes: Vec<(Change, RData)>,
+    ) -> Result<(), DnsError> {
         // An update has its zone in the question section, and its changes in the authority section.
         let mut update = Message::new(rand::random(), MessageType::Query, OpCode::Update);
-        update.add_query(Query::query(wire_name(&zone.id)?, RecordType::SOA)).add_authority(record);
+        update.add_query(Query::query(wire_name(&zone.id)?, RecordType::SOA));
+        for (change, data) in changes {
+            let mut record = Record::from_rdata(wire_name(name)?, ttl, data);
+            match change {
+                Change::Add => {}
+                Change::Delete => (record.dns_class, record.ttl) = (DNSClass::NONE, 0),
+            }
+            update.add_authority(record);
+        }
         let request = self.sign(update.to_vec().map_err(|_| DnsError::InvalidName(name.to_owned()))?);
         let response = query::exchange_tcp(self.address().await?, &request).await;
         let response = response.map_err(|error| DnsError::Unreachable(self.server.clone(), error))?;
         let cause = match response.get(STATUS_OFFSET).map(|byte| byte & 0x0f) {
             Some(0) => return Ok(()),
-            Some(5) => format!("REFUSED; allow the TSIG key to update the TXT records of {name}"),
+            Some(5) => format!("REFUSED; allow the TSIG key to update the {kinds} records of {name}"),
             Some(9) => format!(
-                "NOTAUTH; check {KEY_NAME}, {SECRET} and {ALGORITHM}, that the key may update the TXT records of \
+                "NOTAUTH; check {KEY_NAME}, {SECRET} and {ALGORITHM}, that the key may update the {kinds} records of \
                  {name}, and the clocks of the leader and the server"
             ),
             Some(code) => {

@@ -106,6 +106,15 @@ impl Peers {
         String::from_utf8(run_bounded(&mut command).unwrap().stdout).unwrap()
     }
 
+    /// Returns the values of the name's A and AAAA records, in the order of the zone.
+    pub fn addresses(&self, name: &str) -> String {
+        let zones = self.read_zones();
+        let own = zones
+            .lines()
+            .filter_map(|line| line.split_once(&format!(" {name}. 60 A"))?.1.split(' ').next_back());
+        own.collect::<Vec<_>>().join(" ")
+    }
+
     pub fn txt_values(&self) -> Vec<String> {
         self.read_zones().lines().filter_map(|line| Some(line.split_once(" TXT ")?.1.to_owned())).collect()
     }

@@ -23,6 +23,12 @@ pub struct ProxySettings {
     pub options: ProxyOptions,
     /// Only nodes that satisfy all constraints run the proxy.
     pub constraints: Vec<Constraint>,
+    /// The names whose A and AAAA records the leader keeps on healthy proxy nodes.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub dns_names: BTreeSet<String>,
+    /// Set by a restore, so that a rehearsal does not take the traffic of the original cluster.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_dns_paused: bool,
 }
 
 /// The settings that every proxy applies.
@@ -69,6 +75,10 @@ impl ProxySettings {
     /// Every change of the route table carries the trusted proxies to every proxy.
     pub const MAX_TRUSTED_PROXIES: usize = 512;
     pub const MAX_CONSTRAINTS: usize = 64;
+    /// Each name costs several requests per minute, of the same rate limit as certificates.
+    pub const MAX_DNS_NAMES: usize = 16;
+    pub const DNS_TTL_SECONDS: u32 = 60;
+    pub const DNS_FORMAT: u32 = 16;
 
     /// Parses IP addresses, CIDR blocks and the word `cloudflare` into a sorted list.
     pub fn parse_trusted_proxies(texts: &[String]) -> Result<Vec<IpNet>, String> {
@@ -94,6 +104,13 @@ impl ProxySettings {
             format!("--trusted-proxies exceeds the limit of {} ranges", Self::MAX_TRUSTED_PROXIES)
         } else if self.constraints.len() > Self::MAX_CONSTRAINTS {
             format!("--proxy-constraint exceeds the limit of {} constraints", Self::MAX_CONSTRAINTS)
+        } else if self.dns_names.len() > Self::MAX_DNS_NAMES {
+            format!(
+                "--dns-names exceeds the limit of {} names; point further names at one of them with CNAME records",
+                Self::MAX_DNS_NAMES
+            )
+        } else if let Some(name) = self.dns_names.iter().find(|it| !is_dns_name(it)) {
+            format!("invalid --dns-names entry {name:?}: use a name such as example.com or *.example.com")
         } else if *proxy_protocol && trusted_proxies.is_empty() {
             "the PROXY protocol needs trusted proxies; set --trusted-proxies, or --proxy-protocol false"
                 .to_owned()
@@ -109,17 +126,31 @@ impl ProxySettings {
 
     /// Returns the settings that differ in `after`, by the names of their flags.
     pub fn changes(&self, after: &Self) -> Vec<FieldChange> {
-        let fields = |Self { options, constraints }: &Self| {
+        let fields = |Self { options, constraints, dns_names, is_dns_paused }: &Self| {
             [
                 ("proxy-ports", format!("{},{}", options.http_port, options.https_port)),
                 ("proxy-protocol", options.proxy_protocol.to_string()),
                 ("proxy-constraint", join(constraints)),
                 ("trusted-proxies", join(&options.trusted_proxies)),
+                ("dns-names", join(&Vec::from_iter(dns_names))),
+                ("dns-paused", is_dns_paused.to_string()),
             ]
         };
         let changed = fields(self).into_iter().zip(fields(after)).filter(|(old, new)| old != new);
         changed.map(|((name, old), (_, new))| FieldChange::new(name, old, new)).collect()
     }
+}
+
+/// The limit on the length leaves space for the label of the ownership record.
+fn is_dns_name(name: &str) -> bool {
+    let domain = name.strip_prefix("*.").unwrap_or(name);
+    let is_label = |it: &str| {
+        (1..=63).contains(&it.len()) && it.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'-')
+    };
+    name.len() <= 230
+        && domain.contains('.')
+        && domain.split('.').all(is_label)
+        && domain.parse::<std::net::IpAddr>().is_err()
 }
 
 fn join(items: &[impl ToString]) -> String {

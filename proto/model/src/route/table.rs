@@ -35,6 +35,8 @@ pub struct RoutedService {
     /// Whether the requests stay out of the access log, as those of a preview do.
     pub is_unlogged: bool,
     pub lifecycle: crate::Lifecycle,
+    /// Requests wait while the data behind the routes fails over, at most until this time.
+    pub held_until: Option<crate::Timestamp>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -28,7 +28,9 @@ messages! {
         allowed_stacks,
     }
     ShutdownResponse as DepartureAnswer { is_recorded as noted, blocking_tasks as waits_for, data_slots as data }
-    VolumeOrders { version, moves: volume_map, deletions as delete: volume_map, trash }
+    VolumeOrders { version, moves: volume_map, deletions as delete: volume_map, trash, standby_images }
+    LostTask { addresses, age }
+    LostAddress { network: named("network number"), address: named("address") }
     TaskStreamCall { stream_id, task as task_id, manager, is_read_only as looks, source, rules }
     HostProbe as HostQuestion { node as node_id, addresses: named("address") }
 }
@@ -55,6 +57,7 @@ impl TryFrom<wire::ManagerMessage> for model::ManagerMessage {
             Message::Files(delta) => Self::Files(read(delta)?),
             Message::Routes(delta) => Self::Routes(read(delta)?),
             Message::SubscribeLogs(logs) => Self::SubscribeLogs(read(logs)?),
+            Message::LostTasks(lost) => Self::LostTasks(read(lost.tasks)?),
             Message::CancelLogs(id) => Self::CancelLogs(id),
             Message::Heartbeat(Heartbeat { departure: Some(it), .. }) => Self::ShutdownResponse(read(it)?),
             Message::Heartbeat(Heartbeat { volumes: Some(it), .. }) => Self::Volumes(read(it)?),
@@ -81,6 +84,7 @@ impl From<&model::ManagerMessage> for wire::ManagerMessage {
             Model::Files(delta) => Message::Files(delta.into()),
             Model::Routes(delta) => Message::Routes(delta.into()),
             Model::SubscribeLogs(logs) => Message::SubscribeLogs(logs.into()),
+            Model::LostTasks(it) => Message::LostTasks(wire::LostTasks { tasks: it.to_wire() }),
             Model::CancelLogs(id) => Message::CancelLogs(*id),
             &Model::Heartbeat { heartbeat_ms, ipv6 } => {
                 Message::Heartbeat(Heartbeat { heartbeat_ms, ipv6, ..empty })

@@ -23,7 +23,11 @@ pub(super) fn decode_health_report(report: wire::HealthReport) -> Result<HealthR
 fn decode_fault(fault: &Fault) -> Result<NodeFault, ConvertError> {
     // A newer agent may report an unknown check. Treat it as a runtime fault, so that the fault stays visible.
     let check = read(fault.check).unwrap_or(NodeCheck::Runtime);
+    let (has_containers, has_volumes) = (fault.is_container_disk_dead, fault.is_volume_disk_dead);
     let scope = match &fault.scope {
+        Some(Scope::Backends(true)) if has_containers || has_volumes => {
+            FaultScope::DeadDisk { has_containers, has_volumes }
+        }
         Some(Scope::NewTasks(true)) => FaultScope::NewTasks,
         Some(Scope::Backends(true)) => FaultScope::Backends,
         Some(Scope::NewTasks(false) | Scope::Backends(false)) | None => FaultScope::Node,
@@ -39,10 +43,12 @@ pub(super) fn encode_health_report(report: &HealthReport) -> wire::HealthReport 
     let fault = |fault: &NodeFault| Fault {
         check: fault.check.to_wire(),
         detail: truncate_detail(&fault.detail).to_owned(),
+        is_container_disk_dead: matches!(fault.scope, FaultScope::DeadDisk { has_containers: true, .. }),
+        is_volume_disk_dead: matches!(fault.scope, FaultScope::DeadDisk { has_volumes: true, .. }),
         scope: match fault.scope {
             FaultScope::NewTasks => Some(Scope::NewTasks(true)),
             FaultScope::Node => None,
-            FaultScope::Backends => Some(Scope::Backends(true)),
+            FaultScope::Backends | FaultScope::DeadDisk { .. } => Some(Scope::Backends(true)),
             FaultScope::Peer(index) => Some(Scope::PeerIndex(index.into())),
             FaultScope::Task(task) => Some(Scope::TaskId(task.to_string())),
         },
@@ -61,7 +67,12 @@ mod tests {
 
     #[test]
     fn a_report_is_bounded_and_keeps_unknown_checks() {
-        let fault = Fault { check: 99, detail: "\u{1b}é".repeat(1_000), scope: Some(Scope::PeerIndex(7)) };
+        let fault = Fault {
+            check: 99,
+            detail: "\u{1b}é".repeat(1_000),
+            scope: Some(Scope::PeerIndex(7)),
+            ..Fault::default()
+        };
         let report = decode_health_report(wire::HealthReport { faults: vec![fault; 300], clock: 5 }).unwrap();
         assert_eq!(report.faults.len(), HealthReport::MAX_FAULTS);
         let first = &report.faults[0];

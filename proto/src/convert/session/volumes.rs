@@ -9,7 +9,7 @@ use swarm_model::{AgentMessage, MoveKey, MoveOrder, MoveState};
 use crate::convert::field::{Entry, max_bytes, named, read};
 use crate::convert::{ConvertError, WireField, check_limit, invalid, required};
 use crate::v1 as wire;
-use crate::v1::move_order::{Hold, Nothing, Order, Receive, Refresh, Send};
+use crate::v1::move_order::{GroupMember, Hold, Nothing, Order, Receive, Refresh, Send};
 use crate::v1::move_report::{Empty, Holds, State};
 
 messages! {
@@ -74,6 +74,16 @@ pub(super) fn encode_node_volumes(volumes: &model::NodeVolumes) -> wire::NodeVol
     wire::NodeVolumes { volumes: plain, free_bytes: volumes.free_bytes, dotted, set_aside }
 }
 
+impl Entry<MoveKey, u64> for GroupMember {
+    fn into_entry(self) -> Result<(MoveKey, u64), ConvertError> {
+        Ok((MoveKey { id: self.id, volume: volume_name(self.volume)? }, self.epoch))
+    }
+
+    fn from_entry(key: &MoveKey, epoch: &u64) -> Self {
+        Self { id: key.id, volume: key.volume.clone(), epoch: *epoch }
+    }
+}
+
 impl Entry<MoveKey, MoveOrder> for wire::MoveOrder {
     fn into_entry(self) -> Result<(MoveKey, MoveOrder), ConvertError> {
         let order = match required("order", self.order)? {
@@ -86,7 +96,8 @@ impl Entry<MoveKey, MoveOrder> for wire::MoveOrder {
                 source: read(it.source)?,
             },
             Order::Hold(Hold { from_id }) => MoveOrder::StoreCopy { from: read(from_id)? },
-            Order::Refresh(Refresh { to_id, to_index, epoch }) => MoveOrder::Refresh {
+            Order::Refresh(Refresh { to_id, to_index, epoch, others }) => MoveOrder::Refresh {
+                others: read(others)?,
                 to: read(to_id)?,
                 node_index: named(to_index, "internal node number")?,
                 epoch,
@@ -110,9 +121,12 @@ impl Entry<MoveKey, MoveOrder> for wire::MoveOrder {
                 source: source.to_wire(),
             }),
             MoveOrder::StoreCopy { from } => Order::Hold(Hold { from_id: from.to_wire() }),
-            MoveOrder::Refresh { to, node_index, epoch } => {
-                Order::Refresh(Refresh { to_id: to.to_wire(), to_index: node_index.to_wire(), epoch: *epoch })
-            }
+            MoveOrder::Refresh { to, node_index, epoch, others } => Order::Refresh(Refresh {
+                to_id: to.to_wire(),
+                to_index: node_index.to_wire(),
+                epoch: *epoch,
+                others: others.to_wire(),
+            }),
             MoveOrder::Failover => Order::TakeOver(Nothing {}),
             MoveOrder::DeleteCopy => Order::Drop(Nothing {}),
         };

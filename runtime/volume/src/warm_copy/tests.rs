@@ -34,7 +34,7 @@ fn run_transfer(
     let directory = directory.to_owned();
     let receiver = std::thread::spawn(move || {
         let mut snapshots = Vec::new();
-        receive_warm_copy(receiver_stream, destination(&directory), |moment| snapshots.push(moment))
+        receive_warm_copy(receiver_stream, destination(&directory), |moment| snapshots.push(moment.snapshot))
             .unwrap_err();
         snapshots
     });

@@ -65,11 +65,15 @@ impl Stack {
             | ServiceMode::ReplicatedJob { completions: 2.., .. } => Some("the service has several replicas"),
             ServiceMode::ReplicatedJob { .. } if !is_shared => Some("the service is a job"),
             ServiceMode::Replicated { .. } | ServiceMode::ReplicatedJob { .. } => {
-                if spec.on_node_loss.is_some_and(|policy| policy != OnNodeLoss::Wait) {
+                let follows = self.follows_data(spec);
+                if spec
+                    .on_node_loss
+                    .is_some_and(|it| it != OnNodeLoss::Wait && !(follows && it == OnNodeLoss::Warm))
+                {
                     Some("x-swarm.on_node_loss allows the service to move to another node")
                 } else if spec.update.order == Some(UpdateOrder::StartFirst) && !is_shared {
                     Some("the update order is start-first")
-                } else if spec.task.container.volumes().any(|volume| warm.contains(volume)) {
+                } else if !follows && spec.task.container.volumes().any(|volume| warm.contains(volume)) {
                     Some("the service mounts a volume with warm copies (standby copies on other nodes)")
                 } else {
                     None

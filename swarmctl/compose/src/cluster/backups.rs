@@ -231,7 +231,7 @@ fn setting<T>(
     settings.get(key).map(parse).transpose()
 }
 
-fn invalid_value(node: &Node, advice: impl Into<String>) -> Error {
+pub(super) fn invalid_value(node: &Node, advice: impl Into<String>) -> Error {
     node.error(format!("has an invalid value: {}", node.describe())).advice(advice)
 }
 

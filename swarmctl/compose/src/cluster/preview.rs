@@ -35,6 +35,7 @@ pub fn derive(stack: &mut Stack, project: &Project, preview: &Preview) -> Result
         files,
         preview_images,
         inactive_services,
+        warm_copies,
         // `Preview::detach_objects` has changed their definitions.
         networks: _,
         volumes: _,
@@ -43,6 +44,7 @@ pub fn derive(stack: &mut Stack, project: &Project, preview: &Preview) -> Result
         project_paths: _,
         mount_sources: _,
     } = stack;
+    *warm_copies = Default::default();
     notes.extend(preview.replacements.iter().filter_map(|it| replacement_note(project, it)));
     let nodes: BTreeMap<_, _> = project.entries("services").collect();
     let scheduled = remove_scheduled_jobs(services);

@@ -26,7 +26,8 @@ from Docker Compose, including [local files](project-files.md#local-files-and-di
 A row also covers nested keys that have no row of their own. `*` means every entry of a list or mapping.
 
 Extension keys (`x-…`) are ignored, except for `x-swarm`. Under a volume and at the top level, it holds a
-[backup schedule](../guides/operate/stack-backups.md). Under a service, it holds options that Compose has no key for:
+[backup schedule](../guides/operate/stack-backups.md) and [`warm_copies`](../concepts/volumes.md#warm-copies), whose
+`max_lag` is set at the top level. Under a service, it holds options that Compose has no key for:
 
 ```yaml
 x-swarm:

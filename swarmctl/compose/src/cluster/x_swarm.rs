@@ -64,6 +64,9 @@ pub fn apply(
             "restart_in_place" => {
                 parse_bool(node).map(|is_set| draft.service.spec.task.restart.in_place = is_set)
             }
+            "warm_copies" | "max_lag" => Err(node
+                .error("is not an option of a service")
+                .advice(crate::misplaced_options::WARM_COPIES_ADVICE)),
             key if is_backup_option(key) => {
                 Err(node.error("is not an option of a service").advice(BACKUP_ADVICE))
             }

@@ -8,7 +8,7 @@ use crate::cases::{MemoryFiles, request};
 const DEFAULT: &str = "x-swarm: {backup: {to: 's3://b', secret: s3, every: 6h, keep: 3}}";
 
 /// Translates a file with `top` as line 1, and the keys of the volume `aa` in line 3.
-fn translate(top: &str, volume: &str) -> Result<Stack, String> {
+pub fn translate(top: &str, volume: &str) -> Result<Stack, String> {
     let text = format!(
         "{top}\nvolumes:\n  aa: {{{volume}}}\n  bb:\n  logs:\n  outside: {{external: true}}\nname: shop\n\
          secrets: {{s3: {{file: s3}}}}\nservices:\n  db: {{image: db, volumes: ['aa:/a', 'bb:/b', 'outside:/o']}}\n  \

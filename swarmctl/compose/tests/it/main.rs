@@ -14,6 +14,7 @@ mod route_rules;
 mod routes;
 mod run_mounts;
 mod traefik;
+mod warm_copies;
 
 use std::io;
 use std::path::Path;

@@ -146,7 +146,7 @@ impl ClusterSnapshot {
         let specs: Vec<&ServiceSpec> = stack.services.values().map(|member| &member.spec).collect();
         let mut excluded: Vec<(&ServiceSpec, String)> = specs
             .iter()
-            .filter_map(|spec| Some((*spec, self.exclusion_reason(spec, volumes, node)?)))
+            .filter_map(|spec| Some((*spec, self.exclusion_reason(stack, spec, volumes, node)?)))
             .collect();
         // If a service cannot run on this node, neither can the services that must share a node with it.
         let mut next = 0;
@@ -180,7 +180,13 @@ impl ClusterSnapshot {
     }
 
     /// Returns the reason why a service cannot be tied to the node, if any.
-    fn exclusion_reason(&self, spec: &ServiceSpec, volumes: &Volumes, node: &v1::Node) -> Option<String> {
+    fn exclusion_reason(
+        &self,
+        stack: &Stack,
+        spec: &ServiceSpec,
+        volumes: &Volumes,
+        node: &v1::Node,
+    ) -> Option<String> {
         let name = &spec.name;
         let mounted = || {
             let is_mounted = |it: &&v1::Volume| {
@@ -198,6 +204,7 @@ impl ClusterSnapshot {
             Some(format!("the placement constraints of {name} exclude this node"))
         } else if spec.on_node_loss.is_some_and(|it| it != OnNodeLoss::Wait)
             || mounted().any(|it| it.warm_copies > 0)
+            || stack.follows_data(spec) && mounted().all(|it| it.directory.is_none())
         {
             Some(format!("{name} is set up to fail over to another node"))
         } else {

@@ -29,8 +29,11 @@ pub async fn dry_run(
     volumes: &Volumes,
 ) -> Result<v1::DeployStackResponse> {
     let v1::StackSpec { name, preview, .. } = request.spec.clone().unwrap_or_default();
-    let warm: BTreeSet<String> =
-        volumes.values().filter(|volume| volume.warm_copies > 0).map(|volume| volume.name.clone()).collect();
+    let warm: BTreeSet<String> = volumes
+        .values()
+        .filter(|volume| volume.warm_copies > 0 && volume.max_lag.is_none())
+        .map(|volume| volume.name.clone())
+        .collect();
     let translated = stack.clone();
     let complete = async |paths: &BTreeMap<String, Vec<String>>| -> Result<(cluster::Stack, v1::StackSpec)> {
         let mut stack = translated.clone();

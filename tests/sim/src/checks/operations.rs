@@ -47,6 +47,8 @@ impl World {
             | Operation::ReceiveVolume { .. }
             | Operation::SendVolume { .. }
             | Operation::HoldCopy { .. }
+            | Operation::PullImages(_)
+            | Operation::ResetConnections(_)
             | Operation::RefreshCopy { .. }
             | Operation::FailOver(_)
             | Operation::DropCopy(_)

@@ -14,7 +14,7 @@ pub const STACK: &str = "shop";
 pub const APP: &str = "shop_app";
 pub const MEMBERS: [&str; 3] = ["shop_db1", "shop_db2", "shop_db3"];
 pub const DATABASE_PORT: u16 = 2_379;
-const NETWORK: &str = "shop_net";
+pub const NETWORK: &str = "shop_net";
 const FRONT_PORT: u16 = 80;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -245,6 +245,7 @@ impl Agent {
             ManagerMessage::SubscribeLogs(_)
             | ManagerMessage::CancelLogs(_)
             | ManagerMessage::Managers(_)
+            | ManagerMessage::LostTasks(_)
             | ManagerMessage::ProbeHosts(_)
             | ManagerMessage::OpenTaskStream(_)
             | ManagerMessage::Heartbeat { .. } => Vec::new(),

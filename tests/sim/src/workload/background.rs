@@ -13,7 +13,10 @@ use crate::world::{SimEvent, World};
 impl World {
     /// Cancelled work still returns its result, as it may in the shell. Scripts record the results themselves.
     pub fn perform_work(&mut self, manager: usize, order: WorkOrder) {
-        let (WorkOrder::Start(id, work), true) = (order, self.workload.ticks > 0) else { return };
+        let WorkOrder::Start(id, work) = order else { return };
+        if self.workload.ticks == 0 && !matches!(*work, Work::UpdateDns(_)) {
+            return;
+        }
         let fails = self.faults_enabled && self.rngs.get("background work").per_mille(300);
         let result = match &*work {
             Work::BackUpCluster(_) | Work::BackUpVolume { .. } if fails => {
@@ -31,6 +34,7 @@ impl World {
                 self.send_command(self.certificate_record(view));
                 WorkResult::Done
             }
+            Work::UpdateDns(update) => self.update_dns(update),
             Work::PollRenewal(_) => WorkResult::RenewalPolled { retry_after: None, is_due: false },
             Work::ResolveTag { image, .. } if self.faults_enabled && !fails => {
                 let digest = Some(format!("sha256:{:064}", self.workload.ticks));

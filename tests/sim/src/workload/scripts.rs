@@ -25,7 +25,14 @@ fn start(world: &mut World) {
 }
 
 fn volume(name: String) -> VolumeSpec {
-    VolumeSpec { name, labels: [].into(), scope: VolumeScope::Single, warm_copies: 0, host_path: None }
+    VolumeSpec {
+        name,
+        labels: [].into(),
+        scope: VolumeScope::Single,
+        warm_copies: 0,
+        max_lag: None,
+        host_path: None,
+    }
 }
 
 /// Returns a site with a web service, and a database on a worker.

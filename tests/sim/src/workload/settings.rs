@@ -58,6 +58,8 @@ impl Draw<'_> {
         SetProxy {
             trusted_proxies: None,
             proxy_protocol: None,
+            // `failovers` generates the names, with a DNS server.
+            dns_names: None,
             ports: Some(self.pick([[8_080, 8_443], [8_081, 8_444]])),
             constraints,
         }

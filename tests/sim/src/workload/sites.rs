@@ -160,6 +160,7 @@ impl<'a> Draw<'a> {
             labels: labels(),
             scope: VolumeScope::Single,
             warm_copies: 0,
+            max_lag: None,
             host_path: None,
         };
         spec.volumes = volumes.into_iter().chain([self.name("spare")]).map(volume).collect();

@@ -46,7 +46,7 @@ fn deployed(seed: u64, services: &[&ServiceSpec]) -> (TestWorld, NodeId) {
     let node = world.agents[HOME].node;
     let host_path = Some(VolumeHostPath { node, path: "/srv/shop/conf".to_owned(), is_file: false });
     let (name, scope) = (VOLUME.to_owned(), VolumeScope::Single);
-    let conf = VolumeSpec { name, labels: [].into(), scope, warm_copies: 0, host_path };
+    let conf = VolumeSpec { name, labels: [].into(), scope, warm_copies: 0, max_lag: None, host_path };
     deploy_and_wait(&mut world, &StackSpec { volumes: vec![conf], ..specs::stack("shop", services) });
     store_files(&mut world, "v1");
     (world, node)

@@ -24,7 +24,14 @@ pub fn host_path(node: NodeId, path: &str) -> VolumeHostPath {
 
 pub fn shop(directory: VolumeHostPath) -> StackSpec {
     let (name, scope) = (VOLUME_NAME.to_owned(), VolumeScope::Single);
-    let data = VolumeSpec { name, labels: [].into(), scope, warm_copies: 0, host_path: Some(directory) };
+    let data = VolumeSpec {
+        name,
+        labels: [].into(),
+        scope,
+        warm_copies: 0,
+        max_lag: None,
+        host_path: Some(directory),
+    };
     StackSpec { volumes: vec![data], ..specs::stack("shop", &[&with_volumes("db", 1, &[VOLUME_NAME])]) }
 }
 

@@ -57,3 +57,4 @@ mod update_capacity;
 mod updates;
 mod volumes;
 mod warm_copies;
+mod warm_groups;

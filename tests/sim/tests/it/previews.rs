@@ -40,7 +40,14 @@ fn stack(name: &str) -> StackSpec {
     let (labels, scope) = ([].into(), VolumeScope::Single);
     StackSpec {
         networks: vec![NetworkSpec { name: own("net"), ..NetworkSpec::default() }],
-        volumes: vec![VolumeSpec { name: own("data"), labels, scope, warm_copies: 0, host_path: None }],
+        volumes: vec![VolumeSpec {
+            name: own("data"),
+            labels,
+            scope,
+            warm_copies: 0,
+            max_lag: None,
+            host_path: None,
+        }],
         files: vec![file(FileKind::Secret, own("key"))],
         ..specs::stack(name, &[&web])
     }

@@ -37,7 +37,14 @@ fn deploy(world: &mut TestWorld, stack: &str) {
     let (labels, scope) = ([].into(), VolumeScope::Single);
     let spec = StackSpec {
         networks: vec![NetworkSpec { name: name("net"), ..NetworkSpec::default() }],
-        volumes: vec![VolumeSpec { name: name("data"), labels, scope, warm_copies: 0, host_path: None }],
+        volumes: vec![VolumeSpec {
+            name: name("data"),
+            labels,
+            scope,
+            warm_copies: 0,
+            max_lag: None,
+            host_path: None,
+        }],
         files: vec![file],
         ..specs::stack(stack, &[&web, &slots])
     };

@@ -28,7 +28,8 @@ fn request(stack: &str, replicas: u32, schedule: Option<BackupSchedule>) -> Depl
     let mut db = specs::service(&format!("{stack}_db"), replicas);
     db.task.container.mounts = vec![specs::volume_mount("data", "/data")];
     let (name, scope) = ("data".to_owned(), VolumeScope::Single);
-    let volumes = vec![VolumeSpec { name, labels: [].into(), scope, warm_copies: 0, host_path: None }];
+    let volumes =
+        vec![VolumeSpec { name, labels: [].into(), scope, warm_copies: 0, max_lag: None, host_path: None }];
     let (name, content) = (format!("{stack}_s3"), FileContent("key".to_owned().into()));
     let files =
         vec![CreateFile { kind: FileKind::Secret, name, labels: [].into(), content, is_template: false }];

@@ -8,17 +8,19 @@ use swarm_model::{NetworkSpec, NodeId, ServiceSpec, VolumeScope, VolumeSpec};
 use swarm_sim::script::TestWorld;
 use swarm_sim::script::specs::{self, deploy_request, with_volumes};
 
+use crate::memory::{reserving, run_reporting};
 use crate::stacks::deploy_and_wait;
 use crate::volumes::volume;
 
 /// Returns a stack of these services and the volumes that they mount.
-fn shop(services: &[ServiceSpec]) -> StackSpec {
+pub fn shop(services: &[ServiceSpec]) -> StackSpec {
     let names: BTreeSet<&str> = services.iter().flat_map(|spec| spec.task.container.volumes()).collect();
     let volume_spec = |name: &str| VolumeSpec {
         name: name.to_owned(),
         labels: [].into(),
         scope: VolumeScope::Single,
         warm_copies: 0,
+        max_lag: None,
         host_path: None,
     };
     let volumes = names.into_iter().map(volume_spec).collect();
@@ -73,6 +75,32 @@ fn placement_rules_and_capacity_take_precedence_over_keeping_volumes_together() 
         services.iter_mut().for_each(|spec| change(spec, &mut world));
         deploy_and_wait(&mut world, &shop(&services));
         assert_eq!(volumes_per_node(&mut world, 3), expected);
+    }
+}
+
+#[test]
+fn a_new_volume_joins_its_stack_only_where_its_service_has_memory() {
+    for (neighbour, expected) in [("search-10", 1), ("search-88", 2)] {
+        let mut world = TestWorld::with_agents(5, 1, 3);
+        let mut services = vec![with_volumes(neighbour, 1, &["db0"])];
+        deploy_and_wait(&mut world, &shop(&services));
+        run_reporting(&mut world, 6);
+        services.push(with_volumes("db1", 1, &["db1"]));
+        services[1].task.reservations = reserving("db1", 30).task.reservations;
+        deploy_and_wait(&mut world, &shop(&services));
+        assert_eq!(volumes_per_node(&mut world, 2).len(), expected, "{neighbour}");
+    }
+}
+
+#[test]
+fn the_most_constrained_service_is_placed_first() {
+    for seed in 0..6 {
+        let mut world = TestWorld::with_agents(seed, 1, 3);
+        let mut services = ["a", "b", "c"].map(|name| reserving(name, 60));
+        let node = world.agents[seed as usize % 3].node;
+        constrain(&mut services[2], &format!("node.id=={node}"));
+        deploy_and_wait(&mut world, &shop(&services));
+        assert_eq!(world.hosts("c"), BTreeSet::from([node]));
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use super::files::Release;
 use crate::e2e::poll_until;
 
-const TIMEOUT: Duration = Duration::from_secs(20);
+pub const TIMEOUT: Duration = Duration::from_secs(20);
 /// This many requests in a row very likely reach every replica.
 const READY_REQUESTS: usize = 8;
 
@@ -16,6 +16,7 @@ const READY_REQUESTS: usize = 8;
 pub struct Site {
     pub stack: String,
     pub address: SocketAddr,
+    pub timeout: Duration,
 }
 
 #[derive(Debug, Clone)]
@@ -57,7 +58,7 @@ impl Site {
     }
 
     fn visit(&self, due: Instant, key: Option<String>) -> Visit {
-        let result = match self.request(key.as_deref(), due + TIMEOUT) {
+        let result = match self.request(key.as_deref(), due + self.timeout) {
             Ok(response) => match (response.split(' ').nth(1), response.split_once("\r\n\r\n")) {
                 (Some("200"), Some((_, body))) if !body.is_empty() => Ok(body.to_owned()),
                 (Some("200") | None, _) => Err("incomplete response".to_owned()),
@@ -69,7 +70,7 @@ impl Site {
             Err(error) => Err(error.kind().to_string()),
         };
         // The kernel rounds a long socket timeout up, by as much as 2 s.
-        Visit { due, ended: Instant::now().min(due + TIMEOUT), key, result }
+        Visit { due, ended: Instant::now().min(due + self.timeout), key, result }
     }
 
     fn request(&self, key: Option<&str>, deadline: Instant) -> io::Result<String> {

@@ -43,7 +43,11 @@ fn measure(cluster: &Cluster, docker: &DockerEngine, projects: &[(Shape, u16)], 
     };
     let sites = in_parallel(projects, |project @ (shape, port)| {
         compose(project, Release::First, "up --detach").assert_code(0);
-        let site = Site { stack: shape.to_string(), address: (Ipv4Addr::LOCALHOST, port).into() };
+        let site = Site {
+            timeout: super::client::TIMEOUT,
+            stack: shape.to_string(),
+            address: (Ipv4Addr::LOCALHOST, port).into(),
+        };
         site.wait_serving(Release::First);
         site
     });

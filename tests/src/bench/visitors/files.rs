@@ -9,9 +9,10 @@ use crate::bench::host_programs::postgres_directory;
 use crate::e2e::{Archive, append, busybox_image};
 
 pub const MEMBERS: [&str; 3] = ["e1", "e2", "e3"];
-const PROGRAM_MOUNT: &str = "/usr:/usr:ro";
-const FILES: [(&str, &str); 7] = [
+pub const PROGRAM_MOUNT: &str = "/usr:/usr:ro";
+const FILES: [(&str, &str); 8] = [
     ("app/shop.py", include_str!("app/shop.py")),
+    ("app/pool.py", include_str!("app/pool.py")),
     ("app/kv.py", include_str!("app/kv.py")),
     ("app/postgres.sh", include_str!("app/postgres.sh")),
     ("app/etcd.sh", include_str!("app/etcd.sh")),
@@ -112,6 +113,32 @@ impl Shape {
     }
 }
 
+/// nginx, one application container and Redis. With data, also PostgreSQL and warm copies of three volumes.
+pub fn pooled_compose_file(name: &str, has_data: bool) -> String {
+    let backends = &["cache", "db"][..1 + usize::from(has_data)];
+    let mut file = json!({ "name": name, "services": {
+        "nginx": stateless("nginx", Release::First, &["app"]),
+        "app": pooled_application(backends),
+        "cache": stateless("redis", Release::First, &[]),
+    }});
+    add_route(&mut file["services"]["nginx"], name);
+    if has_data {
+        let mut db = with_volume("postgres", Release::First, "db");
+        (db["user"], db["stop_signal"]) = (json!("postgres"), json!("SIGINT"));
+        db["volumes"] = json!([PROGRAM_MOUNT, "db:/data", "/var/log"]);
+        (file["services"]["db"], file["services"]["cache"]) =
+            (db, with_volume("redis", Release::First, "cache"));
+        (file["volumes"], file["x-swarm"]) = (json!({ "db": {}, "cache": {} }), json!({ "warm_copies": 1 }));
+    }
+    format!("{file:#}")
+}
+
+pub fn pooled_application(backends: &[&str]) -> Value {
+    let mut app = stateless("pool", Release::First, backends);
+    app["environment"] = json!({ "BACKENDS": backends.join(" ") });
+    app
+}
+
 pub fn etcd_compose_file(name: &str, release: Release) -> String {
     let mut file = json!({ "name": name, "services": { "app": stateless("kv", Release::First, &[]) } });
     add_route(&mut file["services"]["app"], name);
@@ -147,7 +174,7 @@ fn health_check(port: u16) -> Value {
     json!({ "test": ["CMD", "busybox", "wget", "-qO-", url], "interval": "5s" })
 }
 
-fn add_route(service: &mut Value, stack: &str) {
+pub fn add_route(service: &mut Value, stack: &str) {
     service["x-swarm"]["routes"] = json!([format!("{stack}.test:8000,tls=off")]);
 }
 
@@ -157,10 +184,11 @@ pub fn image_name(program: &str, release: Release) -> String {
 
 pub fn images() -> anyhow::Result<Vec<Archive>> {
     use Release::{Bad, First, Migrated, Second};
-    let programs: [(&str, &str, &[Release]); 6] = [
+    let programs: [(&str, &str, &[Release]); 7] = [
         ("shop", "gunicorn --chdir /app --bind :8000 shop:app", &[First, Second, Bad, Migrated]),
         // Without threads, all visitors would queue behind a request that waits for one member.
         ("kv", "gunicorn --chdir /app --bind :8000 --threads 32 kv:app", &[First]),
+        ("pool", "gunicorn --chdir /app --bind :8000 --threads 16 pool:app", &[First, Second]),
         ("nginx", "nginx -c /app/nginx.conf", &[First]),
         ("postgres", "sh /app/postgres.sh", &[First]),
         ("redis", "redis-server --dir /data --protected-mode no", &[First]),

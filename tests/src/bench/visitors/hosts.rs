@@ -13,10 +13,11 @@ const UP: &str = "up --timeout 4m";
 const DISK_BYTES: u64 = 4 << 30;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(180);
 
-pub fn start(programs: Option<&Path>) -> Cluster {
+pub fn start(programs: Option<&Path>, nodes: u16, managers: u16) -> Cluster {
     Cluster::with(e2e::Options {
-        nodes: NODES,
-        small_disks: NODES,
+        nodes,
+        managers,
+        small_disks: nodes,
         disk_bytes: Some(DISK_BYTES),
         programs: programs.map(Path::to_owned),
         swarmctl: programs.map(|it| it.join("swarmctl")),
@@ -26,7 +27,7 @@ pub fn start(programs: Option<&Path>) -> Cluster {
 
 /// Visitors enter through node 1, which is never drained.
 pub fn site(cluster: &Cluster, stack: String) -> Site {
-    Site { stack, address: cluster.endpoint(1, 80).into() }
+    Site { timeout: super::client::TIMEOUT, stack, address: cluster.endpoint(1, 80).into() }
 }
 
 pub fn up(cluster: &Cluster, stack: &str, content: &str, arguments: &str) -> Output {

@@ -75,7 +75,7 @@ impl Shops<'_> {
             Event::ScaleDown => (in_parallel(self.shapes, |it| self.scale(it, it.replicas)), self.release),
             Event::Bad => (deploy(Release::Bad), self.release),
             Event::Migration => (in_parallel(self.shapes, |it| self.migrate(it)), Release::Migrated),
-            Event::EtcdImage | Event::EtcdDrain => unreachable!("a shop has no etcd"),
+            _ => unreachable!("{event} has its own sites"),
         }
     }
 

@@ -29,7 +29,7 @@ pub fn summarize(rows: &[Row]) -> Report {
     };
     let seconds = |row: &Row| row.error_seconds as f64;
     let bad = |front| worst(seconds, &|it| it.event == Event::Bad && it.subject.is_shop_behind(front));
-    let total = |count: fn(&Row) -> usize| Some(ours.iter().map(|it| count(it)).sum::<usize>() as f64);
+    let total = |count: fn(&Row) -> usize| ours.iter().map(|it| count(it) as f64).reduce(|sum, it| sum + it);
     for (name, value) in [
         ("good_failed_percent", worst(Row::failed_percent, &|it| it.event.is_harmless())),
         ("docker_good_failed_percent", docker.iter().map(|it| it.failed_percent()).reduce(f64::max)),

@@ -124,7 +124,7 @@ impl Cluster {
         let (new, network) = (Ipv4Addr::new(a, b, c, host), self.network());
         let (netns, gateway) = (network.netns_name(number), network.host_address().to_string());
         let ip = |arguments: &[&str]| run(Command::new("ip").args(arguments)).expect("an address change");
-        ip(&["-n", &netns, "-4", "address", "flush", "dev", "eth0"]);
+        ip(&["-n", &netns, "-4", "address", "flush", "dev", "eth0", "label", "eth0"]);
         ip(&["-n", &netns, "address", "add", &format!("{new}/24"), "dev", "eth0"]);
         ip(&["-n", &netns, "route", "replace", "default", "via", &gateway]);
         // Flush the ARP entries, to simulate the gratuitous ARP of a DHCP client.
@@ -163,7 +163,7 @@ impl Cluster {
         self.disk(number).free().expect("a disk with space");
     }
 
-    fn disk(&self, number: u16) -> &SmallDisk {
+    pub fn disk(&self, number: u16) -> &SmallDisk {
         self.nodes[usize::from(number) - 1].disk.as_ref().expect("the options ask for small disks")
     }
 }

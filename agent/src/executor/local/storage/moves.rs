@@ -63,13 +63,13 @@ pub fn receive(storage: Arc<Storage>, key: MoveKey, from: NodeId, images: Vec<Im
 }
 
 /// Pulls the service's images in advance, so that its start on this node does not wait for them.
-async fn pull_images(node: &LocalNode, images: &[ImageRef]) {
+pub(super) async fn pull_images(node: &LocalNode, images: &[ImageRef]) {
     for image in images {
         if let Err(error) = node.images.ensure_ready(image, |_| {}).await {
             // A warning is enough, because the task pulls the image again and reports any error itself.
             tracing::warn!(
                 error = chain(&error),
-                "cannot pre-pull an image for a task whose volume is moving to this node"
+                "cannot pre-pull an image for a task whose volume may move to this node"
             );
         }
     }

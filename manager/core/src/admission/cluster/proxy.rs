@@ -17,6 +17,8 @@ pub struct SetProxy {
     /// The host ports for HTTP and HTTPS.
     pub ports: Option<[u16; 2]>,
     pub constraints: Option<Vec<Constraint>>,
+    /// Also resumes the updates after a restore.
+    pub dns_names: Option<Vec<String>>,
 }
 
 impl Command for SetProxy {
@@ -32,7 +34,18 @@ impl Command for SetProxy {
             https_port,
         };
         let constraints = self.constraints.unwrap_or_else(|| old.constraints.clone());
-        let settings = ProxySettings { options, constraints };
+        if self.dns_names.as_ref().is_some_and(|it| !it.is_empty())
+            && admission.require_cluster()?.issuers.acme.dns.is_none()
+        {
+            return Err(ApiError::FailedPrecondition(
+                "--dns-names needs a DNS provider; set --acme-dns and --acme-dns-credentials".to_owned(),
+            ));
+        }
+        let is_dns_paused = old.is_dns_paused && self.dns_names.is_none();
+        let normalize = |name: &String| name.trim().trim_end_matches('.').to_ascii_lowercase();
+        let dns_names =
+            self.dns_names.map_or_else(|| old.dns_names.clone(), |it| it.iter().map(normalize).collect());
+        let settings = ProxySettings { options, constraints, dns_names, is_dns_paused };
         settings.validate().map_err(ApiError::FailedPrecondition)?;
         if settings == *old {
             return Ok(AdmissionDecision::AlreadyDone(CommandSubject::Cluster));

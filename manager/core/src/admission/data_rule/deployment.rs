@@ -191,7 +191,11 @@ impl<'a> MountComparison<'a> {
             Some("sets an on_node_loss other than wait")
         } else if spec.update.order == Some(UpdateOrder::StartFirst) {
             Some("has the update order start-first")
-        } else if self.store.single_node_volumes(spec).any(|volume| volume.warm_copies > 0) {
+        } else if self
+            .store
+            .single_node_volumes(spec)
+            .any(|volume| volume.warm_copies > 0 && volume.warm_group.is_none())
+        {
             Some("mounts a volume with warm copies")
         } else {
             None

@@ -171,7 +171,7 @@ fn volume(name: &str) -> CreateVolume {
 
 fn volume_spec(name: &str) -> VolumeSpec {
     let (name, labels) = (name.to_owned(), Labels::new());
-    VolumeSpec { name, labels, scope: VolumeScope::Single, warm_copies: 0, host_path: None }
+    VolumeSpec { name, labels, scope: VolumeScope::Single, warm_copies: 0, max_lag: None, host_path: None }
 }
 
 fn file(kind: FileKind, name: &str) -> CreateFile {

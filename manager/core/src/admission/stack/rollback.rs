@@ -141,6 +141,7 @@ impl DeploymentBuilder<'_, '_> {
         self.remove_services(&services, |_| false)?;
         let networks = self.deploy_networks(old.networks.values().cloned().collect())?;
         let volumes = self.deploy_volumes(volumes)?;
+        self.set_warm_copies(&volumes)?;
         let files = self.restore_files(&old.files, &services);
         self.restore_backups(&old.backups);
         // The restored specs already name their file versions, so no versions are passed.

@@ -9,6 +9,7 @@ mod backups;
 mod earlier_releases;
 mod files;
 mod routes;
+mod warm_copies;
 
 use std::collections::BTreeMap;
 use std::mem::discriminant;
@@ -353,7 +354,7 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
         Ok(networks)
     }
 
-    /// Creates missing volumes. A deployment never removes data or changes the warm copies of an existing volume.
+    /// Creates missing volumes. A deployment never removes data.
     pub fn deploy_volumes(
         &mut self,
         wanted: Vec<VolumeSpec>,
@@ -362,7 +363,8 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
         for mut spec in wanted {
             self.add_stack_label(&mut spec.labels);
             let directory = spec.host_path.take();
-            let VolumeSpec { name, labels, scope, warm_copies, host_path: _ } = spec.clone();
+            let VolumeSpec { name, labels, scope, warm_copies, max_lag, host_path: _ } = spec.clone();
+            let warm_copies = if max_lag.is_some() { 0 } else { warm_copies };
             let existing = self.store.volume(&name).filter(|existing| !existing.removed).cloned();
             if let Some(existing) = existing {
                 if Scope::owner(&existing.labels).is_some_and(|owner| owner != self.stack) {

@@ -141,6 +141,7 @@ impl<'a, 'b> StackCopy<'a, 'b> {
             labels: BTreeMap::new(),
             scope: VolumeScope::Single,
             warm_copies: 0,
+            max_lag: None,
             host_path: None,
         };
         let (networks, volumes) =

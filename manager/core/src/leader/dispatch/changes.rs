@@ -200,6 +200,7 @@ impl Dispatcher {
             }
         }
         if task.outcome.is_some() {
+            self.lost_tasks.record(task);
             self.drain_gates.release(task.id);
         }
         self.mark_assignment(task.id, store);

@@ -42,6 +42,10 @@ impl Dispatcher {
         self.auth_targets = targets;
     }
 
+    pub fn mark_routes(&mut self, service: ServiceId) {
+        self.routes.mark_service(service);
+    }
+
     pub(super) fn mark_route_row(&mut self, service: &Service, store: &Store) {
         if store.has_route_row(&service.spec) {
             self.routes.mark_service(service.id);

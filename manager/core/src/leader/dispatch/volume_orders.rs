@@ -11,10 +11,11 @@ use crate::interface::Effect;
 use crate::leader::Context;
 use crate::observed::ObservedState;
 use crate::observed::volumes::{is_busy, uses_warm_copies};
-use crate::store::Store;
+use crate::store::{CopyGroup, Store};
 
 /// One message has at most this many deletions with trash metadata, because each carries up to 64 KiB of labels.
 const MAX_TRASH_ORDERS: usize = 32;
+const MAX_STANDBY_IMAGES: usize = 128;
 
 pub(super) fn send_volume_orders(observed: &mut ObservedState, cx: &mut Context<'_>) {
     let (store, now) = (cx.store, cx.now);
@@ -31,7 +32,10 @@ pub(super) fn send_volume_orders(observed: &mut ObservedState, cx: &mut Context<
     for node in nodes {
         let orders = wanted.remove(&node).unwrap_or_default();
         let sent = volumes.sent_orders.get(&node);
-        if sent.is_some_and(|sent| (&sent.moves, &sent.deletions) == (&orders.moves, &orders.deletions)) {
+        if sent.is_some_and(|sent| {
+            (&sent.moves, &sent.deletions, &sent.standby_images)
+                == (&orders.moves, &orders.deletions, &orders.standby_images)
+        }) {
             continue;
         }
         let Some(session) = observed.fleet.session(node) else { continue };
@@ -78,10 +82,12 @@ fn build_volume_orders(observed: &ObservedState, store: &Store) -> BTreeMap<Node
         let images = services.map(|service| service.spec.task.container.image.clone()).collect();
         orders.entry(*to).or_default().moves.insert(key, MoveOrder::Receive { from, images });
     }
-    for volume in observed.volumes.with_warm_copies.iter().filter_map(|name| store.volume(name)) {
+    let warm = observed.volumes.with_warm_copies.iter().filter_map(|name| store.volume(name));
+    for group in CopyGroup::partition(warm.map(|it| &**it)) {
         // Skip a volume whose owner may be outdated: a node's standby copy may have become the real volume since.
-        if !observed.volumes.may_be_outdated(volume) {
-            add_warm_copy_orders(volume, store, &mut orders);
+        if !group.volumes().any(|it| observed.volumes.may_be_outdated(it)) {
+            group.volumes().for_each(|it| add_holder_orders(it, &mut orders));
+            add_refresh_orders(&group, store, &mut orders);
         }
     }
     orders
@@ -116,24 +122,51 @@ fn may_be_deleted(observed: &ObservedState, volume: &Volume, node: NodeId, store
         || live.any(|task| observed.tasks.state(task.id) == Some(TaskState::Running))
 }
 
-/// Adds the orders for the nodes that store a volume's warm copies, and for the owner that refreshes them.
-fn add_warm_copy_orders(volume: &Volume, store: &Store, orders: &mut BTreeMap<NodeId, VolumeOrders>) {
+fn add_holder_orders(volume: &Volume, orders: &mut BTreeMap<NodeId, VolumeOrders>) {
     let failover_id = volume.moving.as_ref().filter(|_| volume.is_failing_over()).map(|it| it.id);
     for (node, copy) in &volume.copies {
-        let Some(holder) = store.node(*node) else { continue };
-        let key = MoveKey { id: copy.id, volume: volume.name.clone() };
-        let order = match volume.owner.node {
-            _ if copy.dropped => MoveOrder::DeleteCopy,
-            _ if failover_id == Some(copy.id) => MoveOrder::Failover,
-            Some(owner) if owner != *node => {
-                let epoch = volume.owner.epoch;
-                let refresh = MoveOrder::Refresh { to: *node, node_index: holder.index, epoch };
-                orders.entry(owner).or_default().moves.insert(key.clone(), refresh);
-                MoveOrder::StoreCopy { from: owner }
-            }
-            // No owner refreshes this standby copy. Its node still gets the order, so that it reports the copy's age.
-            Some(_) | None => MoveOrder::StoreCopy { from: *node },
+        let order = if copy.dropped {
+            MoveOrder::DeleteCopy
+        } else if failover_id == Some(copy.id) {
+            MoveOrder::Failover
+        } else {
+            // Without an owner, the node still gets the order, so that it reports the copy's age.
+            MoveOrder::StoreCopy { from: volume.owner.node.unwrap_or(*node) }
         };
-        orders.entry(*node).or_default().moves.insert(key, order);
+        orders
+            .entry(*node)
+            .or_default()
+            .moves
+            .insert(MoveKey { id: copy.id, volume: volume.name.clone() }, order);
+    }
+}
+
+/// Has the owner refresh the group's copies, and their nodes keep the images.
+fn add_refresh_orders<'a>(
+    group: &CopyGroup<'a>,
+    store: &'a Store,
+    orders: &mut BTreeMap<NodeId, VolumeOrders>,
+) {
+    let Some(owner) = group.owner() else { return };
+    for holder in group.copy_nodes().into_iter().filter(|it| *it != owner).filter_map(|it| store.node(it)) {
+        let takes_over =
+            |it: &Volume| it.is_failing_over() && it.moving.as_ref().is_some_and(|it| it.to == holder.id);
+        let copies = group.copies_on(holder.id).filter(|(it, _)| !takes_over(it));
+        let mut copies = copies.map(|(it, id)| (MoveKey { id, volume: it.name.clone() }, it.owner.epoch));
+        if let Some((key, epoch)) = copies.next() {
+            let refresh = MoveOrder::Refresh {
+                to: holder.id,
+                node_index: holder.index,
+                epoch,
+                others: copies.collect(),
+            };
+            orders.entry(owner).or_default().moves.insert(key, refresh);
+        }
+        let images = &mut orders.entry(holder.id).or_default().standby_images;
+        for image in group.services(store).map(|it| &it.spec.task.container.image) {
+            if images.len() < MAX_STANDBY_IMAGES && !images.contains(image) {
+                images.push(image.clone());
+            }
+        }
     }
 }

@@ -53,7 +53,8 @@ impl WaitingDependants {
             // Dependencies never stop a running task, so one that has gone meanwhile must not prevent a wake either.
             let is_gone = || other.is_none_or(|it| it.lifecycle().is_off() || has_finished(it, draft.store));
             let unmet = unmet_reason(dependency, other.map(|other| &**other), plan, draft)
-                .filter(|_| !(is_resuming(service, draft.store) && is_gone()));
+                .filter(|_| !(is_resuming(service, draft.store) && is_gone()))
+                .filter(|_| !other.is_some_and(|it| is_waived_by_loss(service, dependency, it, draft)));
             // If one log entry updated both services, the dependency's update goes first.
             let is_first =
                 |other: &Service| other.version == service.version && is_updating(other, draft.observed);
@@ -75,6 +76,27 @@ impl WaitingDependants {
         }
         waits
     }
+}
+
+/// Whether `service` has lost a task, and a plain dependency waits for its data on a lost node.
+fn is_waived_by_loss(
+    service: &Service,
+    dependency: &Dependency,
+    other: &Service,
+    draft: &PlanDraft<'_>,
+) -> bool {
+    let (ObservedState { fleet, failovers, .. }, store) = (&*draft.observed, draft.store);
+    let is_lost = |node| fleet.state(node) == NodeState::Down || failovers.half_dead_nodes.contains(&node);
+    let has_lost_task = |service: &Service| {
+        store
+            .tasks_of_service(service.id)
+            .any(|it| it.desired >= DesiredState::Running && it.node.is_some_and(is_lost))
+    };
+    matches!(dependency.condition, DependencyCondition::Launched | DependencyCondition::Started)
+        && !service.spec.mode.is_job()
+        && store.bound_node(other, other.revision, 1).is_some_and(is_lost)
+        && !failovers.recovering_services.contains_key(&other.id)
+        && has_lost_task(service)
 }
 
 /// Returns why `service` waits for the update of `other`, a [`DependencyCondition::Launched`] dependency that was deployed

@@ -21,6 +21,9 @@ pub(super) fn node_condition(
 ) -> NodeCondition {
     let Some(id) = task.node else { return NodeCondition::Unplaced };
     let Some(node) = store.node(id) else { return NodeCondition::Gone };
+    if let Some(&since) = observed.failovers.stranded_tasks.get(&task.id) {
+        return NodeCondition::Down { since };
+    }
     match observed.fleet.state(id) {
         NodeState::Ready | NodeState::Unknown
             if service.spec.is_fenced() && observed.fleet.lacks_leases(id) =>

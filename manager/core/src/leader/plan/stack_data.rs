@@ -30,7 +30,13 @@ impl PlanDraft<'_> {
         let data = self.stack_volume_counts(stack);
         if !data.is_empty() {
             let preferred = data.preferred_nodes().into_iter().filter_map(|node| store.node(node));
-            return preferred.map(|node| &**node).find(fits).map(|node| node.id);
+            let has_memory = |node: &&Node| !plan.scheduler.would_overload(node.id, request);
+            let has_choice = || store.nodes().map(|node| &**node).filter(fits).any(|it| has_memory(&it));
+            return preferred
+                .map(|node| &**node)
+                .filter(fits)
+                .find(|it| has_memory(it) || !has_choice())
+                .map(|node| node.id);
         }
         // The stack has no data yet, so choose a node that meets the constraints of all its services with volumes.
         let constraints = constraints_on_data(store, stack);

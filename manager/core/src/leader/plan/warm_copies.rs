@@ -4,138 +4,173 @@
 //! node is lost, no task there can write any more, and a service requests it; or if an operator has abandoned that
 //! node's data.
 
-use std::collections::BTreeSet;
-
 use swarm_model::{
-    Availability, MoveState, NodeId, NodeState, OnNodeLoss, Refresh, Timestamp, Volume, VolumeMove,
+    Availability, Failover, MoveState, NodeId, NodeState, OnNodeLoss, Refresh, Timestamp, Volume, WarmGroup,
 };
 
 use super::PlanDraft;
 use crate::observed::ObservedState;
+use crate::observed::failovers::Standby;
 use crate::placement::MovePlanner;
-use crate::store::{Action, Store};
+use crate::store::{Action, CopyGroup, Store};
 
+/// The actions for one group are in one log entry, so its volumes never have different owners.
 pub(super) fn advance_warm_copies(draft: &mut PlanDraft<'_>) -> Vec<Action> {
     let (store, now) = (draft.store, draft.now);
     let mut actions = Vec::new();
     // A copy's ID is the index of its log entry, so each entry may start only one copy.
     let mut has_started_copy = false;
-    for volume in draft.observed.volumes.due_for_copy_check(store, now) {
-        if draft.is_volume_claimed(volume) {
+    for group in CopyGroup::partition(draft.observed.volumes.due_for_copy_check(store, now)) {
+        if group.volumes().any(|it| draft.is_volume_claimed(it)) {
             continue;
         }
-        let mut next = next_copy_step(volume, draft);
-        if next.is_none() && !has_started_copy {
-            next = add_missing_copy(draft.observed, volume, store);
-            has_started_copy = next.is_some();
+        let mut next = next_copy_step(&group, draft.observed, store, now);
+        if next.is_empty() && !has_started_copy {
+            next.extend(add_missing_copy(draft.observed, &group, store));
+            has_started_copy = !next.is_empty();
         }
         actions.extend(next);
     }
     actions
 }
 
-fn next_copy_step(volume: &Volume, draft: &PlanDraft<'_>) -> Option<Action> {
-    let (observed, store, now) = (&*draft.observed, draft.store, draft.now);
-    let state = |node: NodeId, id: u64| observed.volumes.move_state(node, id, &volume.name);
-    let name = || volume.name.clone();
-    let mut gone = volume.copies.iter().filter(|(_, copy)| copy.dropped);
-    if let Some((node, copy)) = gone.find(|(node, copy)| state(**node, copy.id) == Some(&MoveState::Sent)) {
-        return Some(Action::ForgetWarmCopy { volume: name(), node: *node, id: copy.id });
+fn next_copy_step<'a>(
+    group: &CopyGroup<'a>,
+    observed: &ObservedState,
+    store: &'a Store,
+    now: Timestamp,
+) -> Vec<Action> {
+    let is_done = |volume: &Volume, node, id| {
+        observed.volumes.move_state(node, id, &volume.name) == Some(&MoveState::Sent)
+    };
+    let mut copies =
+        group.volumes().flat_map(|volume| volume.copies.iter().map(move |(node, it)| (volume, *node, it)));
+    if let Some((volume, node, copy)) =
+        copies.find(|(volume, node, it)| it.dropped && is_done(volume, *node, it.id))
+    {
+        return vec![Action::ForgetWarmCopy { volume: volume.name.clone(), node, id: copy.id }];
     }
-    if volume.is_failing_over() {
-        let VolumeMove { id, to, .. } = volume.moving.as_ref()?;
-        return match (state(*to, *id), observed.fleet.state(*to)) {
-            (Some(MoveState::Sent), _) => Some(Action::FinishMove { id: *id }),
-            (_, NodeState::Down) => {
-                let reason = "the node with the warm (standby) copy also went down, so the volume cannot \
-                         fail over to it"
-                    .to_owned();
-                Some(Action::AbortMove { id: *id, reason })
-            }
-            (_, NodeState::Ready | NodeState::Unknown) => None,
+    let moves =
+        group.volumes().filter(|it| it.is_failing_over()).filter_map(|it| Some((it, it.moving.as_ref()?)));
+    if let Some((_, first)) = moves.clone().next() {
+        return if moves.clone().all(|(volume, it)| is_done(volume, it.to, it.id)) {
+            moves.map(|(_, it)| Action::FinishMove { id: it.id }).collect()
+        } else if node_state(observed, first.to) == NodeState::Down {
+            let reason =
+                "the node with the warm (standby) copy also went down, so the volume cannot fail over to it";
+            moves.map(|(_, it)| Action::AbortMove { id: it.id, reason: reason.to_owned() }).collect()
+        } else {
+            Vec::new()
         };
     }
-    if needs_failover(observed, volume, store, now) {
-        let is_awaited = |(node, id): (NodeId, u64)| {
-            !observed.fleet.lacks_leases(node) && !matches!(state(node, id), Some(MoveState::HasCopy(_)))
-        };
-        // Wait until every reachable copy has reported its age, because an unreported copy may be the newest.
-        let (_, to) =
-            observed.newest_warm_copy(volume).filter(|_| !volume.active_copies().any(is_awaited))?;
-        let copied_at = observed.volumes.copied_at(to, volume.copies.get(&to)?.id, &volume.name)?;
-        let lost_at = volume
-            .owner
-            .node
-            .map_or(now, |node| observed.fleet.state_since(node).max(observed.fleet.last_contact(node)));
-        return Some(Action::FailOverVolume { volume: name(), to, lost_at, copied_at });
+    if needs_failover(observed, group, store, now) {
+        let standby =
+            observed.automatic_standby(group, store).ok().filter(|_| !observed.awaits_copy_report(group));
+        return standby.map(|it| fail_over(group, it, observed, store, now)).unwrap_or_default();
     }
-    let surplus = surplus_copy(observed, volume, store)?;
-    Some(Action::DropCopy { volume: name(), node: surplus })
+    let Some(node) = surplus_copy(observed, group, store) else { return Vec::new() };
+    group.copies_on(node).map(|(it, _)| Action::DropCopy { volume: it.name.clone(), node }).collect()
 }
 
-fn needs_failover(observed: &ObservedState, volume: &Volume, store: &Store, now: Timestamp) -> bool {
+fn fail_over(
+    group: &CopyGroup<'_>,
+    standby: Standby,
+    observed: &ObservedState,
+    store: &Store,
+    now: Timestamp,
+) -> Vec<Action> {
+    let (Standby { node: to, copied_at, .. }, from, fleet) = (standby, group.owner(), &observed.fleet);
+    let lost_at = from
+        .filter(|it| store.node(*it).is_some())
+        .map_or(now, |it| fleet.state_since(it).max(fleet.last_contact(it)));
+    let lost = (store.state_format() >= WarmGroup::FORMAT)
+        .then(|| Failover { from, at: now, lost_at, copied_at }.lost_writes());
+    group
+        .volumes()
+        .map(|it| Action::FailOverVolume { volume: it.name.clone(), to, lost_at, copied_at, lost })
+        .collect()
+}
+
+fn needs_failover<'a>(
+    observed: &ObservedState,
+    group: &CopyGroup<'a>,
+    store: &'a Store,
+    now: Timestamp,
+) -> bool {
     // After a cluster restore, the standby copy may mirror outdated data, so a failover could lose newer data.
-    if observed.volumes.may_be_outdated(volume) {
+    if group.volumes().any(|it| observed.volumes.may_be_outdated(it)) {
         return false;
     }
     // If an operator abandoned the data, fail over only if warm copies are still wanted. Otherwise start empty.
-    let Some(owner) = volume.owner.node else { return volume.warm_copies > 0 };
-    let wants_failover =
-        store.services_mounting(&volume.name).any(|it| it.spec.on_node_loss() == OnNodeLoss::Warm);
+    let Some(owner) = group.owner() else { return group.wanted_copies() > 0 };
     // A node that announced its shutdown is not lost, because it is expected to return with all of the data.
     let is_lost = store.node(owner).is_none()
+        || observed.failovers.has_lost_volumes(owner)
         || observed.fleet.lacks_leases(owner) && !observed.fleet.is_expected_back(owner, now);
-    wants_failover && is_lost && !store.is_mounted_on(owner, &volume.name)
+    is_lost
+        && group.services(store).any(|it| it.spec.on_node_loss() == OnNodeLoss::Warm)
+        && !group.volumes().any(|it| store.is_mounted_on(owner, &it.name))
 }
 
-fn surplus_copy(observed: &ObservedState, volume: &Volume, store: &Store) -> Option<NodeId> {
-    let owner = volume.owner.node;
-    let mut copies: Vec<(NodeId, u64)> = volume.active_copies().collect();
-    if let Some((node, _)) = copies.iter().find(|(node, _)| Some(*node) == owner) {
-        return Some(*node);
-    }
-    let wanted = volume.warm_copies as usize;
-    if owner.is_none() && wanted > 0 || copies.len() <= wanted {
+fn surplus_copy(observed: &ObservedState, group: &CopyGroup<'_>, store: &Store) -> Option<NodeId> {
+    let (owner, nodes, wanted) = (group.owner(), group.copy_nodes(), group.wanted_copies());
+    if owner.is_some_and(|it| nodes.contains(&it)) {
+        return owner;
+    } else if owner.is_none() && wanted > 0 || nodes.len() <= wanted {
         return None;
     }
-    let is_up_to_date = |(node, id): &(NodeId, u64)| {
-        let sent = owner.and_then(|owner| observed.volumes.move_state(owner, *id, &volume.name));
-        let keeps_up =
-            matches!(sent, Some(MoveState::Refreshing(Refresh { problem, .. })) if problem.is_empty());
-        keeps_up
-            && observed.volumes.copy_snapshot(volume, *node, *id).is_some()
-            && can_store_copy(observed, *node, store)
+    let is_up_to_date = |node: NodeId| {
+        let keeps_up = |(volume, id): (&Volume, u64)| {
+            let sent = owner.and_then(|owner| observed.volumes.move_state(owner, id, &volume.name));
+            matches!(sent, Some(MoveState::Refreshing(Refresh { problem, .. })) if problem.is_empty())
+                && observed.volumes.copy_snapshot(volume, node, id).is_some()
+        };
+        group.is_whole_on(node)
+            && group.copies_on(node).all(keeps_up)
+            && can_store_copy(observed, node, store)
     };
-    let up_to_date: BTreeSet<(NodeId, u64)> = copies.iter().copied().filter(is_up_to_date).collect();
-    if up_to_date.len() < wanted {
-        return None;
+    let (current, others): (Vec<_>, Vec<_>) = nodes.into_iter().partition(|it| is_up_to_date(*it));
+    others.first().or(current.first()).copied().filter(|_| current.len() >= wanted)
+}
+
+fn node_state(observed: &ObservedState, node: NodeId) -> NodeState {
+    if observed.failovers.half_dead_nodes.contains(&node) {
+        NodeState::Down
+    } else {
+        observed.fleet.state(node)
     }
-    copies.sort_by_key(|copy| (up_to_date.contains(copy), *copy));
-    copies.first().map(|(node, _)| *node)
 }
 
 fn can_store_copy(observed: &ObservedState, node: NodeId, store: &Store) -> bool {
     let is_active = store.node(node).is_some_and(|node| node.spec.availability == Availability::Active);
-    is_active && observed.fleet.state(node) != NodeState::Down
+    is_active && node_state(observed, node) != NodeState::Down
 }
 
-/// Adds a warm copy if the volume has too few. If no node fits, the reason is cached until a node or volume
-/// changes.
-fn add_missing_copy(observed: &mut ObservedState, volume: &Volume, store: &Store) -> Option<Action> {
-    let owner = volume.owner.node.filter(|owner| observed.fleet.session(*owner).is_some())?;
-    let usable_copies =
-        volume.active_copies().filter(|(node, _)| can_store_copy(observed, *node, store)).count();
-    if usable_copies >= volume.warm_copies as usize
-        || observed.volumes.placement_errors.contains_key(&volume.name)
+/// Adds a warm copy if the group has too few. If no node fits, the reason is cached until a node or volume changes.
+fn add_missing_copy(observed: &mut ObservedState, group: &CopyGroup<'_>, store: &Store) -> Option<Action> {
+    let owner = group.owner().filter(|owner| observed.fleet.session(*owner).is_some())?;
+    let usable = group
+        .copy_nodes()
+        .into_iter()
+        .filter(|it| group.is_whole_on(*it) && can_store_copy(observed, *it, store));
+    if usable.count() >= group.wanted_copies()
+        || observed.volumes.placement_errors.contains_key(&group.first().name)
     {
         return None;
     }
-    let state = |node| observed.fleet.state(node);
-    let destinations = MovePlanner { store, node_state: &state, volumes: &observed.volumes };
-    match destinations.node_for_warm_copy(volume, owner) {
-        Ok(node) => Some(Action::AddCopy { volume: volume.name.clone(), node }),
+    let state = |node| node_state(observed, node);
+    match (MovePlanner { store, node_state: &state, volumes: &observed.volumes })
+        .node_for_warm_copy(group, owner)
+    {
+        Ok(node) => group
+            .volumes()
+            .find(|it| !it.copies.contains_key(&node))
+            .map(|it| Action::AddCopy { volume: it.name.clone(), node }),
         Err(reason) => {
-            observed.volumes.placement_errors.insert(volume.name.clone(), reason);
+            observed
+                .volumes
+                .placement_errors
+                .extend(group.volumes().map(|it| (it.name.clone(), reason.clone())));
             None
         }
     }

@@ -105,7 +105,7 @@ impl UpdateProgress {
             .map(|since| progress.judge(slots, target, since, has_old_task, builder))
             .unwrap_or_default();
         // The new version may have migrated data that the old one cannot read.
-        let must_stay = target.service.spec.keeps_data();
+        let must_stay = target.service.spec.has_local_data();
         for (index, slot, stage) in others {
             let stage = match (stage, &verdict) {
                 (SlotStage::Running(_), RequestVerdict::Undecided) => SlotStage::Started,
@@ -281,7 +281,7 @@ fn stage_with_ports(slot: &Slot<'_>, target: &TargetSpec<'_>, builder: &mut Plan
         SlotStage::Unknown
     } else if builder.is_overdue(since.unwrap_or_default().max(update.started_at), timeout) {
         let (reason, is_new) = (not_ready_reason(timeout, cause), since.is_some());
-        if is_new && target.service.spec.keeps_data() {
+        if is_new && target.service.spec.has_local_data() {
             SlotStage::LeftRunning(reason)
         } else {
             SlotStage::Failed(reason)

@@ -52,6 +52,14 @@ impl Store {
         writers
     }
 
+    /// A restored cluster may be a rehearsal, which must not point the original's names at itself.
+    pub fn pause_dns_updates(&mut self) {
+        if let Some(cluster) = self.tables.cluster.get_mut(&()) {
+            let proxy = &mut Arc::make_mut(cluster).proxy;
+            proxy.is_dns_paused = !proxy.dns_names.is_empty();
+        }
+    }
+
     /// Keeps the previews, which may have been renewed since.
     pub fn extend_previews(&mut self, now: Timestamp) {
         for mut stack in self.stacks().cloned().collect::<Vec<_>>() {

@@ -5,15 +5,24 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_model::{Failover, MoveStage, NodeId, Timestamp, Volume, VolumeMove, VolumeScope, WarmCopy};
+use swarm_model::{
+    Failover, MoveStage, NodeId, Timestamp, Volume, VolumeMove, VolumeScope, WarmCopy, WarmGroup,
+};
 
 use super::{EntryStamp, StoreChange};
 use crate::store::Store;
 
 impl Store {
-    pub(super) fn set_warm_copies(&mut self, stamp: EntryStamp, name: &str, copies: u32) -> StoreChange {
+    pub(super) fn set_warm_copies(
+        &mut self,
+        stamp: EntryStamp,
+        name: &str,
+        copies: u32,
+        group: Option<WarmGroup>,
+    ) -> StoreChange {
         self.change_warm_copies(name, |volume| {
             volume.warm_copies = copies;
+            volume.warm_group = group.or(volume.warm_group.take()).filter(|_| copies > 0);
             volume.version = stamp.index;
         })
     }

@@ -285,7 +285,12 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
             moving(id, Detail::MoveFinished { node: host(&to) })
         }
         Action::AbortMove { id, reason } => moving(id, Detail::MoveAborted { reason: short(reason) }),
-        Action::FailOverVolume { volume: name, to, .. } => {
+        Action::FailOverVolume { volume: name, to, lost: Some(lost), .. } => {
+            let old = store.volume(name)?;
+            let old_nodes = old.old_copy_nodes(old.owner.node, *to).map(|it| host(&it)).collect();
+            volume(Verb::Move, name, Detail::FailedOverWithLoss { node: host(to), old_nodes, lost: *lost })
+        }
+        Action::FailOverVolume { volume: name, to, lost: None, .. } => {
             volume(Verb::Move, name, Detail::FailedOver { node: host(to) })
         }
         Action::SetVolumeHostPath { volume: name, directory } => {
@@ -296,7 +301,7 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
             let path = store.volume(name)?.host_path.as_ref()?.path.clone();
             volume(Verb::Update, name, Detail::Options(vec![FieldChange::new("directory", path, "")]))
         }
-        Action::SetWarmCopies { volume: name, copies } => {
+        Action::SetWarmCopies { volume: name, copies, .. } => {
             let before = store.volume(name)?.warm_copies;
             volume(Verb::Update, name, Detail::WarmCopies { before, after: *copies })
         }

@@ -105,7 +105,9 @@ fn legacy_detail_text(detail: &ChangeDetail) -> String {
         Detail::MoveStopsTasks => "the tasks that mount it stop".to_owned(),
         Detail::MoveFinished { node } => format!("it is on {node} now"),
         Detail::MoveAborted { reason } => format!("given up: {reason}"),
-        Detail::FailedOver { node } => format!("the warm copy on {node} takes its place"),
+        Detail::FailedOver { node } | Detail::FailedOverWithLoss { node, .. } => {
+            format!("the warm copy on {node} takes its place")
+        }
         Detail::VolumeRemoved { nodes } if nodes.is_empty() => "it had no data".to_owned(),
         Detail::VolumeRemoved { nodes } => format!("its data is deleted on {}", nodes.join(", ")),
         // The other details are never stored as text: updates are handled above, and the rest need format 14.

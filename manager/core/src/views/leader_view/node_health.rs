@@ -76,7 +76,9 @@ impl LeaderView<'_> {
                     )
                 })?
             }
-            FaultScope::NewTasks | FaultScope::Node | FaultScope::Backends => fault.detail.clone(),
+            FaultScope::NewTasks | FaultScope::Node | FaultScope::Backends | FaultScope::DeadDisk { .. } => {
+                fault.detail.clone()
+            }
             FaultScope::Peer(index) => {
                 let peer =
                     self.store.node_by_index(index).filter(|peer| self.observed.expects_tunnel_to(*peer))?;

@@ -12,6 +12,7 @@ use swarm_model::{
 };
 
 use super::LeaderView;
+use crate::observed::failovers::FailoverObstacle;
 use crate::orchestrator::placement_rules;
 use crate::scheduler::reason::BlockReason;
 use crate::store::volumes_of_slot;
@@ -233,10 +234,26 @@ impl LeaderView<'_> {
         slot: u32,
     ) -> Option<BlockReason> {
         let volume = self.store.single_node_volumes(spec).find(|it| it.active_copies().next().is_some());
-        let is_available = volume.map(|volume| self.observed.newest_warm_copy(volume).is_some());
+        let standby =
+            volume.map(|it| self.observed.automatic_standby(&self.store.copy_group(it), self.store.whole()));
         let relocate = format!("swarmctl service relocate {} --slot {slot}", spec.name);
-        match (spec.on_node_loss(), is_available) {
-            (OnNodeLoss::Warm, Some(true)) => None,
+        match (spec.on_node_loss(), standby) {
+            (OnNodeLoss::Warm, Some(Ok(_))) => None,
+            (
+                OnNodeLoss::Warm,
+                Some(Err(obstacle @ (FailoverObstacle::Lag { .. } | FailoverObstacle::Unfenced(_)))),
+            ) => {
+                let message = format!(
+                    "{}; it does not fail over, because {}",
+                    reason.message,
+                    self.describe_obstacle(obstacle)
+                );
+                Some(BlockReason { message, ..reason }.suggest_with_caution(
+                    "to fail over anyway",
+                    relocate,
+                    COPY_LOSS_WARNING,
+                ))
+            }
             (OnNodeLoss::Warm, _) => {
                 let message = format!(
                     "{}; the task fails over as soon as a node with a warm (standby) copy of the \
@@ -244,7 +261,7 @@ impl LeaderView<'_> {
                     reason.message
                 );
                 let reason = BlockReason { message, ..reason };
-                Some(if is_available.is_none() { self.with_restore_remedy(reason, spec) } else { reason })
+                Some(if standby.is_none() { self.with_restore_remedy(reason, spec) } else { reason })
             }
             (_, Some(_)) => Some(reason.suggest_with_caution(
                 "to fail over to the warm (standby) copy",
@@ -254,6 +271,20 @@ impl LeaderView<'_> {
             (_, None) => {
                 let reason = self.with_restore_remedy(reason, spec);
                 Some(reason.suggest_with_caution("to start without that data", relocate, NO_DATA_WARNING))
+            }
+        }
+    }
+
+    pub(crate) fn describe_obstacle(&self, obstacle: FailoverObstacle) -> String {
+        match obstacle {
+            FailoverObstacle::NoCopy => "no other node has a complete warm copy".to_owned(),
+            FailoverObstacle::Lag { lag, limit } => {
+                format!("the warm copy lags by {} s, and the limit is {} s", lag.as_secs(), limit.as_secs())
+            }
+            FailoverObstacle::Unfenced(service) => {
+                let name =
+                    self.store.service(service).map_or(crate::store::FOREIGN_SERVICE, |it| &it.spec.name);
+                format!("{name} mounts the data without on_node_loss: warm")
             }
         }
     }

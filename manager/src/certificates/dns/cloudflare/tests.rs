@@ -153,3 +153,15 @@ async fn errors_have_the_cause_but_not_the_token() {
         assert!(error.contains(expected) && !error.contains("hunter2"), "{error}");
     }
 }
+
+#[tokio::test]
+async fn new_addresses_keep_the_proxy_flag() {
+    let (name, set) = ("shop.co.test", |text: &str| text.split(' ').map(|it| it.parse().unwrap()).collect());
+    let (provider, records) = start("valid", &[("A", name, "192.0.2.1"), ("A", name, "192.0.2.2")]).await;
+    records.lock().iter_mut().for_each(|it| it["proxied"] = json!(true));
+    let zone = provider.zone(name).await.unwrap().unwrap();
+    let super::super::ProviderApi::Cloudflare(api) = provider.api else { panic!("another provider") };
+    api.set_addresses(&zone, name, &set("192.0.2.2 2001:db8::3"), &set("192.0.2.1")).await.unwrap();
+    assert_eq!(api.addresses(&zone, name).await.unwrap(), set("192.0.2.2 2001:db8::3"));
+    assert!(records.lock().iter().all(|it| it["proxied"] == true));
+}

@@ -79,6 +79,7 @@ impl<'a> Turn<'a> {
         if self.args.patches() || self.wants_reboot().await? {
             self.await_members().await;
             self.prepare(snapshot.preparation(node)).await?;
+            self.await_dns_expiry().await?;
         }
         if self.args.patches() {
             self.host_state = "may be partly patched";
@@ -106,6 +107,22 @@ impl<'a> Turn<'a> {
         })
         .await?;
         host.report("done");
+        Ok(())
+    }
+
+    /// A drain takes the node out of the DNS records, but visitors keep its address for their TTL.
+    async fn await_dns_expiry(&self) -> Result<()> {
+        let cluster = self
+            .manager
+            .retry(|| async { self.manager.clusters().get(v1::GetClusterRequest {}).await })
+            .await?;
+        if self.is_drained && !cluster.get_ref().dns_names.is_empty() {
+            self.member.host.report("waiting for its DNS records to expire");
+            tokio::time::sleep(
+                Duration::from_secs(swarm_model::ProxySettings::DNS_TTL_SECONDS.into()) + SETTLE_PERIOD,
+            )
+            .await;
+        }
         Ok(())
     }
 

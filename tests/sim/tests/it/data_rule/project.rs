@@ -78,7 +78,7 @@ fn mount_kind(
         [] => unreachable!("split returns at least one part"),
     };
     let scope = VolumeScope::Single;
-    volumes.push(VolumeSpec { name: name.clone(), labels, scope, warm_copies: 0, host_path });
+    volumes.push(VolumeSpec { name: name.clone(), labels, scope, warm_copies: 0, max_lag: None, host_path });
     MountKind::Volume { name, no_copy: false, subpath }
 }
 

@@ -119,6 +119,8 @@ pub(super) fn show_operation(operation: &Operation) -> String {
         Operation::HoldCopy { key, from } => format!("hold a copy of {} from {from}", key.volume),
         Operation::RefreshCopy { key, .. } => format!("refresh the copy of {}", key.volume),
         Operation::FailOver(key) => format!("take over {}", key.volume),
+        Operation::PullImages(images) => format!("pull {} images", images.len()),
+        Operation::ResetConnections(tasks) => format!("reset the connections to {} tasks", tasks.len()),
         Operation::DropCopy(key) => format!("drop the copy of {}", key.volume),
         Operation::FinishSending(key) => format!("send the rest of {}", key.volume),
         Operation::CancelMove(key) => format!("end the move of {}", key.volume),

@@ -242,7 +242,9 @@ pub(super) fn volumes(to: &str, orders: &[&str]) -> ManagerMessage {
             "receive" => MoveOrder::Receive { from: NodeId::from_u128(3), images: Vec::new() },
             "hold" => MoveOrder::StoreCopy { from: NodeId::from_u128(3) },
             "hold-another" => MoveOrder::StoreCopy { from: NodeId::from_u128(4) },
-            "refresh" => MoveOrder::Refresh { to: NodeId::from_u128(3), node_index: 3, epoch: 7 },
+            "refresh" => {
+                MoveOrder::Refresh { to: NodeId::from_u128(3), node_index: 3, epoch: 7, others: [].into() }
+            }
             "take-over" => MoveOrder::Failover,
             "drop" => MoveOrder::DeleteCopy,
             "copy" | "copy-slowly" => send(SendStage::Copy),

@@ -21,6 +21,7 @@ pub(super) fn to_proxy_table(id: u64, routes: &RouteTable) -> protocol::Table {
                 can_sleep: row.can_sleep && !row.lifecycle.is_off(),
                 is_off: row.lifecycle.is_off(),
                 is_unlogged: row.is_unlogged,
+                held_until_micros: row.held_until.map(swarm_model::Timestamp::as_micros),
                 timeout_ms: u64::try_from(route.timeout.as_millis()).unwrap_or(u64::MAX),
                 max_body_bytes: route.max_body_bytes,
                 backends: to_proxy_backends(backends),

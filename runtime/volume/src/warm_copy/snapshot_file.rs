@@ -1,0 +1,28 @@
+//! The file that names the snapshot of a warm copy or of a logged interval.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+
+use super::SNAPSHOT_FILE;
+use crate::protocol::SnapshotId;
+
+pub(super) fn write_snapshot(directory: &Path, snapshot: SnapshotId) -> io::Result<()> {
+    let new = directory.join("moment.new");
+    fs::write(&new, rmp_serde::to_vec(&snapshot).map_err(io::Error::other)?)?;
+    File::open(&new)?.sync_all()?;
+    fs::rename(&new, directory.join(SNAPSHOT_FILE))?;
+    sync_directory(directory)
+}
+
+pub(super) fn read_snapshot(path: &Path) -> io::Result<Option<SnapshotId>> {
+    match fs::read(path) {
+        Ok(bytes) => rmp_serde::from_slice(&bytes).map(Some).map_err(io::Error::other),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+pub(super) fn sync_directory(directory: &Path) -> io::Result<()> {
+    File::open(directory)?.sync_all()
+}
