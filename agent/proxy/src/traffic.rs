@@ -14,6 +14,8 @@ use crate::shards::{Padded, shards};
 pub struct RouteMeter {
     pub request_quota: Quota,
     pub waiting_quota: Quota,
+    /// Each repeatable request that waited for a failover has a read lock until its response.
+    pub recovery: tokio::sync::RwLock<()>,
     /// The counts of each worker thread, with one entry per service revision in use.
     shards: Box<[Padded<Mutex<Vec<RevisionCounts>>>]>,
 }
@@ -43,7 +45,12 @@ impl RevisionCounts {
 
 impl RouteMeter {
     pub fn new(threads: usize) -> Self {
-        Self { request_quota: Quota::default(), waiting_quota: Quota::default(), shards: shards(threads) }
+        Self {
+            request_quota: Quota::default(),
+            waiting_quota: Quota::default(),
+            recovery: ().into(),
+            shards: shards(threads),
+        }
     }
 
     pub fn start_request(&self, thread: usize, revision: u64, now: Instant) {

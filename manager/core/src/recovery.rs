@@ -221,6 +221,7 @@ impl SalvagedState {
                 (new.id, actions)
             }
             SoleManager::Rebuild { node, backup_at } => {
+                self.store.pause_dns_updates();
                 return Ok((node.id, self.rebuild_actions(node, *backup_at, now)?));
             }
         };
@@ -390,6 +391,25 @@ mod tests {
             salvage.force_new_cluster(&SoleManager::New(Box::new(new)), NOW).expect("there is room");
         let (_, effects) = start(recovered_state, id);
         assert_eq!(members(&effects), [id]);
+    }
+
+    #[test]
+    fn only_a_surviving_manager_continues_to_update_dns() {
+        let (mut cluster, mut disk, old) = (cluster(), disk(), manager(1));
+        cluster.proxy.dns_names.insert("shop.test".to_owned());
+        disk.entries[0] = entry(1, 1, vec![Action::CreateCluster(Box::new(cluster))]);
+        let Node { id, engine, manager_address, .. } = manager(9);
+        let node = Box::new(NewNode { id, role: NodeRole::Manager, engine, manager_address });
+        for (survivor, is_paused) in [
+            (SoleManager::Existing(old.id), false),
+            (SoleManager::New(node.clone()), true),
+            (SoleManager::Rebuild { node, backup_at: NOW }, true),
+        ] {
+            let state =
+                SalvagedState::from_disk(&disk).unwrap().force_new_cluster(&survivor, NOW).unwrap().state;
+            let store = Store::restore(state.index, &state.objects).unwrap();
+            assert_eq!(store.proxy_settings().is_dns_paused, is_paused, "{survivor:?}");
+        }
     }
 
     #[test]

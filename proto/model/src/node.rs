@@ -108,6 +108,9 @@ pub struct Node {
     /// The downtime that the leader last recorded, or `None` if the node is available.
     #[serde(rename = "absence", default, skip_serializing_if = "Option::is_none")]
     pub downtime: Option<Downtime>,
+    /// Whether the leader counts the disk with the node's containers as lost.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_dead_disk: bool,
     /// The node's active tunnel keys, oldest first. Without a key, no encrypted traffic reaches the node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tunnel_keys: Vec<TunnelKey>,

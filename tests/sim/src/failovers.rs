@@ -33,6 +33,7 @@ pub(crate) fn run(seed: u64, verbose: bool) -> RunResult {
     let shape = Shape::draw(&SimRng::new(seed, "failover"));
     run_world(World::with_scenario(seed, Scenario::without_faults(3, shape.nodes), None, verbose), |world| {
         world.form_cluster();
+        (0..shape.nodes).for_each(|host| world.renew_leases(host));
         let mut loss =
             ServerLoss { world, shape, ledger: Ledger::default(), disk_faults: vec![None; shape.nodes] };
         if let Err(text) = loss.run() {

@@ -94,10 +94,10 @@ pub struct RunResult {
 /// With `verbose`, prints each trace line at once. A panic in a core counts as a violation.
 pub fn run(seed: u64, mutation: Option<Mutation>, verbose: bool) -> RunResult {
     let result = run_world(World::new(seed, mutation, verbose), World::run);
-    let stories = [rollouts::run, failovers::run]
+    let generators = [rollouts::run, failovers::run]
         .into_iter()
         .filter(|_| result.violation.is_none() && mutation.is_none());
-    let failed = stories.map(|run| run(seed, verbose)).find(|it| it.violation.is_some());
+    let failed = generators.map(|run| run(seed, verbose)).find(|it| it.violation.is_some());
     failed.unwrap_or(result)
 }
 

@@ -46,7 +46,7 @@ fn a_stacks_volumes_leave_a_dead_disk_together_and_clients_reconnect() {
         let copies = fs::read_dir(cluster.data(standby).join("volumes")).unwrap().flatten();
         let sizes: Vec<_> =
             copies.filter_map(|it| Some(it.path().join("volume/rows").metadata().ok()?.len())).collect();
-        ensure(matches!(sizes[..], [1.., 1..]), sizes)
+        ensure(sizes.len() == 2 && !sizes.contains(&0), sizes)
     });
 
     cluster.disk(owner).abort().unwrap();

@@ -37,14 +37,31 @@ pub struct ForwardTarget {
 
 /// Sends the request to a backend, with retries. On success, `record` keeps the backend connection in use.
 pub async fn forward(
+    request: Request<Upload>,
+    target: &ForwardTarget,
+    route: Arc<Route>,
+    record: &mut RequestRecord,
+) -> Result<Response<Incoming>, LocalAnswer> {
+    if route.spec.held_until_micros.is_some() {
+        Box::pin(failover::forward(request, target, route, record)).await
+    } else {
+        send(request, target, route, record).await
+    }
+}
+
+pub(super) fn is_repeatable(request: &Request<Upload>) -> bool {
+    matches!(*request.method(), Method::GET | Method::HEAD) && request.body().is_end_stream()
+}
+
+pub(super) async fn send(
     mut request: Request<Upload>,
     target: &ForwardTarget,
     mut route: Arc<Route>,
     record: &mut RequestRecord,
 ) -> Result<Response<Incoming>, LocalAnswer> {
     let replayable = request.method().is_idempotent() && request.body().is_end_stream();
-    let is_repeatable = replayable && matches!(*request.method(), Method::GET | Method::HEAD);
-    let mut class = if is_repeatable { RequestClass::Repeatable } else { RequestClass::Unrepeatable };
+    let mut class =
+        if is_repeatable(&request) { RequestClass::Repeatable } else { RequestClass::Unrepeatable };
     let mut failed = None;
     for number in 0..MAX_SEND_ATTEMPTS {
         let (mut lease, mut attempt) =
@@ -123,12 +140,12 @@ async fn acquire_backend(
 ) -> Result<(BackendLease, Attempt), LocalAnswer> {
     let client = record.client.clone();
     let (shared, thread) = (&client.shared, client.thread_index);
-    let (mut held, mut waiting_since, mut has_awaited_failover) = (None, None, false);
+    let (mut held, mut waiting_since) = (None, None);
     let mut next_count = shared.limits.slow_response_after;
     loop {
         record.open_request = route.demand.as_ref().map(|it| it.open_request());
-        if route.spec.held_until_micros.is_some() && !std::mem::replace(&mut has_awaited_failover, true) {
-            Box::pin(failover::hold(route, shared)).await;
+        if route.spec.held_until_micros.is_some() && !record.has_awaited_failover {
+            Box::pin(failover::hold(route, record)).await;
             waiting_since = None;
         }
         if wake::is_needed(route)
@@ -231,7 +248,7 @@ fn relay_interim_responses(request: &mut Request<Upload>, target: &ForwardTarget
     });
 }
 
-fn copy_head(request: &Request<Upload>) -> Request<Upload> {
+pub(super) fn copy_head(request: &Request<Upload>) -> Request<Upload> {
     let mut copy = Request::new(Upload::default());
     *copy.method_mut() = request.method().clone();
     *copy.headers_mut() = request.headers().clone();

@@ -56,6 +56,7 @@ pub struct RequestRecord {
     pub response_bytes: u64,
     /// Whether the request is waiting because it found no backend or could not connect.
     pub awaits_backend: bool,
+    pub has_awaited_failover: bool,
     /// Whether the proxy generated a 5xx response itself.
     pub is_proxy_error: bool,
     /// Whether the response has started, and its body has not reached its end.
@@ -123,6 +124,7 @@ impl RequestRecord {
             upgrades: None,
             response_bytes: 0,
             awaits_backend: false,
+            has_awaited_failover: false,
             is_proxy_error: false,
             is_incomplete: false,
             is_logged: true,

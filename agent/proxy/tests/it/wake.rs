@@ -275,3 +275,24 @@ async fn requests_wait_for_a_failover_until_it_ends_or_is_overdue() {
         assert_eq!(status(&read_head(&mut client).await), 200);
     }
 }
+
+#[tokio::test]
+async fn after_a_failover_reads_are_retried_and_writes_wait_for_them() {
+    let (listener, backend) = listen(1).await;
+    let held = |until| vec![Route { held_until_micros: until, ..route("a", "/", &[backend]) }];
+    let mut proxy = TestProxy::start(TEST_LIMITS, held(Some(u64::MAX))).await;
+    let clients = [proxy.open(POST).await, proxy.open(GET).await];
+    proxy.wait_for_traffic(|it| it.concurrency_millis == 2_000).await;
+    proxy.set_routes(held(None)).await;
+    let mut open = Vec::new();
+    for (method, code) in [("GET", 500), ("GET", 200), ("POST", 200)] {
+        let (mut stream, head) = accept(&listener).await;
+        assert_contains(&head, method);
+        send(&mut stream, &format!("HTTP/1.1 {code} X\r\nconnection: close\r\ncontent-length: 0\r\n\r\n"))
+            .await;
+        open.push(stream);
+    }
+    for mut client in clients {
+        assert_eq!(status(&read_head(&mut client).await), 200);
+    }
+}

@@ -93,6 +93,7 @@ pub(crate) fn new_node(new: NewNode, index: u16, now: Timestamp) -> Node {
         raft_id: None,
         downtime: None,
         tunnel_keys: Vec::new(),
+        has_dead_disk: false,
     }
 }
 

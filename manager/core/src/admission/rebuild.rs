@@ -83,7 +83,12 @@ fn constraints_in_use(store: &Store) -> BTreeSet<&Constraint> {
 
 /// Returns the spec with which `node` accepts every task that one of the `former` nodes accepted.
 fn inherited_spec(node: &Node, former: &[&Node], constraints: &BTreeSet<&Constraint>) -> NodeSpec {
-    let labels = former.iter().rev().chain([&node]).flat_map(|it| it.spec.labels.clone()).collect();
+    let inherited = former
+        .iter()
+        .rev()
+        .flat_map(|it| it.spec.labels.clone())
+        .filter(|(key, _)| key != crate::background::ADDRESS_LABEL);
+    let labels = inherited.chain(node.spec.labels.clone()).collect();
     let mut spec = NodeSpec { role: node.spec.role, availability: Availability::Active, labels };
     spec.labels.set_met_constraints(None);
     spec.labels.set_unmet_constraints(None);

@@ -84,6 +84,7 @@ impl Command for RelocateService {
 
 impl<'a> Admission<'a> {
     /// Returns services that between them mount the other volumes of the service's warm group, with the group's node.
+    /// A service that can still use its data stays.
     fn group_companions(&self, service: &'a Service) -> Vec<(&'a Service, NodeId)> {
         let store = self.store;
         let Some((from, group)) = store.copy_group_of(service).and_then(|it| Some((it.owner()?, it))) else {
@@ -93,7 +94,12 @@ impl<'a> Admission<'a> {
         let mut abandons =
             |it: &&Service| it.spec.task.container.volumes().filter(|name| left.remove(*name)).count() > 0;
         abandons(&service);
-        group.services(store).filter(abandons).map(|it| (it, from)).collect()
+        group
+            .services(store)
+            .filter(|it| self.check_data_unavailable(it, 1, from).is_ok())
+            .filter(abandons)
+            .map(|it| (it, from))
+            .collect()
     }
 
     /// Returns the node's tasks that write to the slot's data, or to volumes that are abandoned with it.

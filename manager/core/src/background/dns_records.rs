@@ -14,7 +14,7 @@ use crate::observed::fleet::Liveness;
 use crate::store::Store;
 
 /// The node label with the addresses at which visitors reach the node, separated by commas.
-const ADDRESS_LABEL: &str = "swarm.public-address";
+pub(crate) const ADDRESS_LABEL: &str = "swarm.public-address";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const REMOVAL_DELAY: Duration = Duration::from_secs(10);
 const RETURN_DELAY: Duration = Duration::from_secs(60);
@@ -130,15 +130,19 @@ impl DnsRecords {
         let has_public =
             store.nodes().any(|it| it.spec.labels.contains_key(ADDRESS_LABEL) || !is_private(it));
         self.failed_nodes.retain(|_, (_, seen_at)| now.since(*seen_at) < RETURN_DELAY);
+        let mut proxies = 0;
         for node in store.nodes() {
             let addresses = public_addresses(node, has_public)?;
             target.known.extend(&addresses);
             let is_drained =
                 matches!(node.spec.availability, Availability::Drain | Availability::DrainWithData);
-            if is_drained || observed.is_shutting_down(node.id) || placement.exclusion(node).is_some() {
+            if is_drained || placement.exclusion(node).is_some() {
                 continue;
             }
-            if has_failed(node.id, observed) {
+            proxies += 1;
+            if observed.is_shutting_down(node.id) {
+                self.failed_nodes.insert(node.id, (now - REMOVAL_DELAY, now));
+            } else if has_failed(node.id, observed) {
                 let (since, seen_at) = self.failed_nodes.entry(node.id).or_insert((now, now));
                 *seen_at = now;
                 target.kept.extend(addresses.into_iter().filter(|_| now.since(*since) < REMOVAL_DELAY));
@@ -153,8 +157,8 @@ impl DnsRecords {
         }
         if target.wanted.is_empty() { &mut target.wanted } else { &mut target.kept }.extend(returned);
         // A fault that most nodes share would send all visitors to the few others.
-        let is_shared = self.failed_nodes.values().filter(|(_, seen_at)| *seen_at == now).count() * 2
-            > store.nodes().len();
+        let is_shared =
+            self.failed_nodes.values().filter(|(_, seen_at)| *seen_at == now).count() * 2 > proxies;
         if is_shared
             || store.nodes().any(|it| {
                 fleet.state(it.id) == NodeState::Unknown
@@ -175,7 +179,7 @@ fn has_failed(node: NodeId, observed: &ObservedState) -> bool {
         || observed.node_facts.get(&node).is_some_and(|it| it.faulty_until.is_some())
 }
 
-/// Includes the shared range of carrier-grade NAT and of some VPNs.
+/// Includes the shared range of RFC 6598, which some VPNs use.
 fn is_private(node: &Node) -> bool {
     let address = node.engine.data_address;
     address.is_private() || address.is_loopback() || matches!(address.octets(), [100, 64..128, ..])

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use swarm_model::{NodeCheck, NodeId, NodeState, OnNodeLoss, ServiceId, Task, Timestamp};
+use swarm_model::{NodeCheck, NodeId, NodeState, OnNodeLoss, ServiceId, Task, TaskState, Timestamp};
 
 use super::{Context, Leader};
 use crate::observed::ObservedState;
@@ -22,9 +22,13 @@ impl Leader {
         let (store, now, observed) = (cx.store, cx.now, &mut self.observed);
         self.failovers_checked_at = now;
         observed.failovers.dead_disks.retain(|node, _| store.node(*node).is_some());
+        observed.failovers.reported_nodes.retain(|node| store.node(*node).is_some());
         let nodes = half_dead_nodes(observed, store, now);
         let mut has_changed =
             std::mem::replace(&mut observed.failovers.half_dead_nodes, nodes.clone()) != nodes;
+        for node in store.nodes().filter(|it| observed.failovers.unrecorded_disk_state(it, store).is_some()) {
+            self.shutdowns.recheck_downtime(node.id);
+        }
         let before = std::mem::take(&mut observed.failovers.stranded_tasks);
         let tasks = nodes.iter().flat_map(|it| store.tasks_on_node(*it)).filter(|it| it.outcome.is_none());
         let stranded = tasks.filter(|it| {
@@ -90,7 +94,18 @@ fn is_stranded(
     let (service, disk) = (store.service(task.service)?, observed.failovers.dead_disks.get(&task.node?)?);
     Some(match store.spec_of(task)?.on_node_loss() {
         OnNodeLoss::Warm => {
-            disk.has_volumes && observed.automatic_standby(&store.copy_group_of(service)?, store).is_ok()
+            let group = store.copy_group_of(service)?;
+            // A restart of the standby's agent must not renew the lease.
+            let works = |it: &NodeId| {
+                !observed.fleet.lacks_leases(*it) && !observed.failovers.dead_disks.contains_key(it)
+            };
+            // Nothing can start on a dead container disk, so the group leaves it once one of its tasks has to.
+            let mut tasks = group.services(store).flat_map(|it| store.tasks_of_service(it.id));
+            let must_start =
+                tasks.any(|it| it.is_live() && observed.tasks.state(it.id) != Some(TaskState::Running));
+            (disk.has_volumes || was_stranded || must_start)
+                && (was_stranded && group.copy_nodes().iter().any(works)
+                    || observed.automatic_standby(&group, store).is_ok())
         }
         OnNodeLoss::Replace if disk.has_containers => {
             let (ports, tasks) = (host_ports(service, task.revision), [task.id]);

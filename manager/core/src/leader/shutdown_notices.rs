@@ -101,6 +101,13 @@ impl NodeShutdowns {
             return Vec::new();
         }
         let changed_nodes = std::mem::take(&mut self.changed_nodes);
+        let record_disk = |&node: &NodeId| {
+            Some(Action::RecordDeadDisk {
+                node,
+                is_dead: observed.failovers.unrecorded_disk_state(store.node(node)?, store)?,
+            })
+        };
+        let disks: Vec<_> = changed_nodes.iter().filter_map(record_disk).collect();
         let changed_nodes = changed_nodes.into_iter().filter(|node| store.node(*node).is_some());
         let changed_nodes = changed_nodes.filter(|node| !is_downtime_recorded(*node, &observed.fleet, store));
         let record_downtime = |node| {
@@ -110,7 +117,7 @@ impl NodeShutdowns {
                 if keeps_running { running_tasks_on(observed, node, store) } else { BTreeSet::new() };
             Some(Action::RecordDowntime { node, cause, running })
         };
-        changed_nodes.filter_map(record_downtime).collect()
+        changed_nodes.filter_map(record_downtime).chain(disks).collect()
     }
 
     /// Schedules another check after the downtime actions could not be proposed.

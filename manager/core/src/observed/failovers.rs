@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use swarm_model::{
-    FaultScope, HealthReport, MoveState, NodeId, OnNodeLoss, ServiceId, TaskId, Timestamp, WarmGroup,
+    FaultScope, HealthReport, MoveState, Node, NodeId, OnNodeLoss, ServiceId, TaskId, Timestamp, WarmGroup,
 };
 
 use super::ObservedState;
@@ -27,6 +27,8 @@ pub(crate) struct DeadDisk {
 pub(crate) struct Failovers {
     /// An entry outlasts the node's session, because a daemon may exit for its disk.
     pub dead_disks: BTreeMap<NodeId, DeadDisk>,
+    /// The nodes that have reported their health to this leader.
+    pub reported_nodes: BTreeSet<NodeId>,
     /// The nodes in `dead_disks` that count as lost.
     pub half_dead_nodes: BTreeSet<NodeId>,
     /// The tasks that are treated as if their node were down, and since when.
@@ -39,6 +41,7 @@ pub(crate) struct Failovers {
 
 impl Failovers {
     pub(super) fn record_health(&mut self, node: NodeId, report: &HealthReport, now: Timestamp) {
+        self.reported_nodes.insert(node);
         let reported_at = self.dead_disks.remove(&node).map_or(now, |it| it.reported_at);
         for fault in &report.faults {
             if let FaultScope::DeadDisk { has_containers, has_volumes } = fault.scope {
@@ -48,6 +51,16 @@ impl Failovers {
                 );
             }
         }
+    }
+
+    /// Returns the new value for [`Node::has_dead_disk`], if the stored one is known to be wrong.
+    pub fn unrecorded_disk_state(&self, node: &Node, store: &Store) -> Option<bool> {
+        let is_dead = self.dead_disks.get(&node.id).is_some_and(|it| it.has_containers);
+        let certain = if is_dead { &self.half_dead_nodes } else { &self.reported_nodes };
+        (is_dead != node.has_dead_disk
+            && certain.contains(&node.id)
+            && store.state_format() >= WarmGroup::FORMAT)
+            .then_some(is_dead)
     }
 
     pub fn has_lost_volumes(&self, node: NodeId) -> bool {

@@ -52,7 +52,7 @@ impl PlanState {
     }
 }
 
-/// Sorts the most constrained services first, because a single replica never moves to make room for a later one.
+/// Sorts the most constrained services first, because a single replica never moves to free capacity for a later one.
 pub(crate) fn placement_order(service: &Service) -> impl Ord + use<> {
     let (task, placement) = (&service.spec.task, &service.spec.task.placement);
     let rules =

@@ -167,6 +167,10 @@ pub(crate) enum Action {
         cause: Option<DowntimeCause>,
         running: BTreeSet<TaskId>,
     },
+    RecordDeadDisk {
+        node: NodeId,
+        is_dead: bool,
+    },
     CreateService(Box<Service>),
     /// Replaces a service's spec. The revision number rises only if the task spec or the ports changed.
     UpdateService(Box<ServiceUpdate>),

@@ -244,6 +244,9 @@ impl Store {
             Action::RecordDowntime { node, cause, running } => {
                 self.record_downtime(stamp, node, cause, running)
             }
+            Action::RecordDeadDisk { node, is_dead } => {
+                self.change_node(node, |it| it.has_dead_disk = is_dead)
+            }
             Action::CreateService(service) => self.create_service(stamp, *service),
             Action::UpdateService(update) => self.update_service(stamp, *update),
             Action::ScaleService { service, base, replicas, .. } => {

@@ -51,7 +51,8 @@
 //!   of routes; the replacement of outliers; updates that fail by their requests; images in cluster backups; rebuilds;
 //!   verifications of backups; nodes whose MTU is too small for IPv6; failed volume operations; empty entrypoints
 //!   and unset variables, which clients omit in older formats (`empty_values` in the model).
-//! - 16: the conversion of transient mounts; expected ports and second tries; groups of warm volumes; DNS names.
+//! - 16: the conversion of transient mounts; expected ports and second tries; groups of warm volumes; DNS names;
+//!   dead disks.
 
 #[macro_use]
 mod macros;
@@ -147,6 +148,7 @@ enums! {
         UnregisterManager { node, raft_id },
         RemoveNode { node },
         #[since(3, "node events")] RecordDowntime { node, cause, running },
+        #[since(16, "dead disks")] RecordDeadDisk { node, is_dead },
         CreateService(service),
         UpdateService(update),
         #[since(13, "--autoscale")] ScaleService { service, base, replicas, reason },
@@ -480,7 +482,8 @@ structs! {
     Node {
         id, version, created_at, updated_at, spec, engine, index, next_address, manager_address, raft_id,
         #[since(3, "recording why a node is down")] downtime,
-        #[since(10, "network encryption keys")] tunnel_keys
+        #[since(10, "network encryption keys")] tunnel_keys,
+        #[since(16, "dead disks")] has_dead_disk
     }
     Downtime { since, cause, running }
     NodeSpec { role, availability, labels }

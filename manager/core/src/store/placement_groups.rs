@@ -45,6 +45,7 @@ impl Store {
     fn can_host_group(&self, node: NodeId, group: &str) -> bool {
         self.node(node).is_some_and(|node| {
             node.spec.availability == Availability::Active
+                && !node.has_dead_disk
                 && node
                     .downtime
                     .as_ref()

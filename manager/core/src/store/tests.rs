@@ -74,6 +74,7 @@ pub(crate) fn node(number: u16) -> Node {
         raft_id: None,
         downtime: None,
         tunnel_keys: Vec::new(),
+        has_dead_disk: false,
     }
 }
 

@@ -16,15 +16,15 @@ pub(crate) async fn update_addresses(update: &DnsUpdate) -> WorkResult {
 }
 
 async fn apply(DnsUpdate { name, provider, target }: &DnsUpdate) -> Result<(), DnsError> {
-    let refusal = |text: &str| DnsError::Refused(text.to_owned());
+    let rejection = |text: &str| DnsError::Refused(text.to_owned());
     let provider = DnsProvider::from_settings(provider)
-        .ok_or_else(|| refusal("the cluster has no DNS provider; set --acme-dns"))?;
+        .ok_or_else(|| rejection("the cluster has no DNS provider; set --acme-dns"))?;
     let (domain, suffix) = name.strip_prefix("*.").map_or((name.as_str(), ""), |it| (it, "-wildcard"));
     let marker = format!("_swarm-owner{suffix}.{domain}");
     let zone = provider
         .zone(domain)
         .await?
-        .ok_or_else(|| refusal("the name is in no zone of the cluster's DNS provider"))?;
+        .ok_or_else(|| rejection("the name is in no zone of the cluster's DNS provider"))?;
     let (alias, current, mut owners) = match &provider.api {
         ProviderApi::Cloudflare(api) => {
             (None, api.addresses(&zone, name).await?, api.texts(&zone, &marker).await?)

@@ -34,6 +34,7 @@ fn node(id: u128, role: NodeRole, arch: &str) -> NodeView {
         raft_id: (role == NodeRole::Manager).then_some(1),
         downtime: None,
         tunnel_keys: Vec::new(),
+        has_dead_disk: false,
     };
     NodeView {
         health: swarm_manager_core::api::NodeHealth::default(),

@@ -154,6 +154,7 @@ fn a_partly_applied_interval_is_replayed() {
                 stage: CopyStage::Initial(None),
                 volume_bytes: 0,
                 has_pending_interval: false,
+                committed: Vec::new(),
             };
             warm_copy.apply_round(&cut, false).unwrap_err();
             assert_eq!(warm_copy_snapshot(destination(&tried)).unwrap(), Some(snapshot_at(3)), "{part}");

@@ -37,6 +37,8 @@ pub struct Shape {
     volumes: usize,
     /// Whether a second service has a volume of its own.
     has_uploads: bool,
+    /// Whether the application is in a placement group, as one that reads a host path is.
+    is_grouped: bool,
     /// Whether the copies and one volume are added to a running stack.
     pub grows: bool,
     /// Whether the agents with the copies restart during the failover.
@@ -67,6 +69,7 @@ impl Shape {
             copies: [0, 1, 1, 1, 2][below("copies", 5)].max((fault == StaleCopy).into()),
             volumes: 1 + below("volumes", 3),
             has_uploads: below("uploads", 2) == 0,
+            is_grouped: below("group", 3) == 0,
             grows: below("grows", 3) == 0,
             restarts_standby: below("restart", 4) == 0,
             delay: rng.substream("delay").millis(0..5_000),
@@ -91,6 +94,7 @@ impl Shape {
         };
         let (mut app, database, uploads) =
             (service(APP, 0), service(DATABASE, volumes), service("shop_uploads", 1));
+        app.task.placement.group = self.is_grouped.then(|| "shop-1".to_owned());
         app.routes = vec![route("shop.test", "/", 80)];
         app.depends_on.insert(DATABASE.to_owned(), dependency(DependencyCondition::Launched));
         let mut spec = stack(STACK, &[&app, &database, &uploads][..2 + usize::from(self.has_uploads)]);

@@ -483,6 +483,7 @@ fn execute_move((key, order): (MoveKey, MoveOrder)) -> (MoveKey, MoveState) {
         MoveOrder::Send { stage: SendStage::Finish, .. } | MoveOrder::Failover | MoveOrder::DeleteCopy => {
             MoveState::Sent
         }
+        MoveOrder::StoreCopy { .. } if key.volume == super::specs::NEVER_COPIED => MoveState::HasCopy(None),
         // Copies that started later count as newer.
         MoveOrder::StoreCopy { .. } => {
             MoveState::HasCopy(Some(SnapshotVersion { epoch: 1, at: Timestamp::from_micros(key.id) }))

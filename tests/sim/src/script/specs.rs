@@ -8,6 +8,9 @@ use swarm_model::{
     ServiceSpec,
 };
 
+/// The name of a volume whose first warm copy never completes.
+pub const NEVER_COPIED: &str = "never-copied";
+
 pub use crate::specs::{constraint, mount, node_id, port};
 
 /// A node with four CPUs and 8 GiB, and without labels or generic resources.

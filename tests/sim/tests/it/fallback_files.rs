@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use swarm_manager_core::api::{PlanFallbackFiles, RemoveNode, RemoveStack, SetFallbackFiles, StackSpec};
 use swarm_model::{
-    Availability, FallbackFile, FileContent, Mount, NodeId, OnNodeLoss, ServiceSpec, ShutdownNotice, Stack,
-    VolumeHostPath, VolumeScope, VolumeSpec,
+    AgentMessage, Availability, FallbackFile, FaultScope, FileContent, HealthReport, Mount, NodeCheck,
+    NodeFault, NodeId, OnNodeLoss, ServiceSpec, ShutdownNotice, Stack, VolumeHostPath, VolumeScope,
+    VolumeSpec,
 };
 use swarm_sim::script::TestWorld;
 use swarm_sim::script::specs;
@@ -88,6 +89,24 @@ const OUTAGES: [(Fault, Fault); 4] = [
         },
     ),
 ];
+
+#[test]
+fn a_reader_leaves_a_dead_disk_and_returns_only_after_a_healthy_report() {
+    let (mut world, home) = deployed(1, &[&reader("web")]);
+    let report = |world: &mut TestWorld, faults| {
+        let report = HealthReport { faults, clock: world.now() };
+        world.send_from_agent(HOME, AgentMessage::Health(report));
+    };
+    let scope = FaultScope::DeadDisk { has_containers: true, has_volumes: true };
+    report(&mut world, vec![NodeFault { check: NodeCheck::Disk, scope, detail: "read-only".to_owned() }]);
+    world.wait_running_elsewhere("web", 1, home);
+    world.crash(0);
+    world.start(0);
+    world.run_for(Duration::from_secs(10));
+    assert_eq!(fallback_content(&mut world), Some(FileContent("v1".into())));
+    report(&mut world, Vec::new());
+    world.run_until("the task is back", |world| world.hosts("web") == [home].into());
+}
 
 #[test]
 fn a_reader_follows_every_outage_of_its_node_with_the_last_files_and_returns() {

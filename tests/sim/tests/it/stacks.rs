@@ -48,6 +48,7 @@ fn shop() -> StackSpec {
         labels: [].into(),
         scope: VolumeScope::Single,
         warm_copies: 0,
+        max_lag: None,
     };
     StackSpec {
         name: "shop".to_owned(),

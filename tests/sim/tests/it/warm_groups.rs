@@ -1,13 +1,18 @@
 //! What a deployment makes of `x-swarm.warm_copies`. The generator in `failovers.rs` tests the failovers.
 
-use swarm_manager_core::api::StackSpec;
-use swarm_model::{OnNodeLoss, WarmGroup};
+use std::time::Duration;
+
+use swarm_manager_core::api::{DeployStack, RelocateService, StackSpec};
+use swarm_model::{
+    AgentMessage, FaultScope, HealthReport, NodeCheck, NodeFault, NodeId, OnNodeLoss, StackState,
+    SystemFields, WarmGroup,
+};
 use swarm_sim::script::TestWorld;
-use swarm_sim::script::specs::{deploy_request, with_volumes};
+use swarm_sim::script::specs::{NEVER_COPIED, constraint, deploy_request, with_volumes};
 
 use crate::stack_placement::shop;
-use crate::stacks::deploy_and_wait;
-use crate::volumes::volume;
+use crate::stacks::{deploy, deploy_and_wait, get, roll_back, wait_for};
+use crate::volumes::{move_to, volume};
 
 const VOLUMES: [&str; 3] = ["data", "files", "journal"];
 
@@ -49,4 +54,101 @@ fn only_a_stated_number_changes_the_copies() {
         deploy_and_wait(&mut world, &stack([stated; 3]));
         assert_eq!(copies(&mut world), [expected; 3], "{stated:?}");
     }
+}
+
+/// Returns the world, the owner and the node with the copies.
+fn protected(spec: &StackSpec) -> (TestWorld, NodeId, NodeId) {
+    let mut world = TestWorld::with_agents(3, 3, 4);
+    deploy_and_wait(&mut world, spec);
+    world.run_for(Duration::from_secs(3));
+    let data = volume(&mut world, "data").volume;
+    (world, data.owner.node.expect("an owner"), *data.copies.keys().next().expect("a copy"))
+}
+
+fn policy(world: &mut TestWorld, service: &str) -> OnNodeLoss {
+    get(world).stack.current_revision().expect("a revision").services[service].on_node_loss()
+}
+
+#[test]
+fn a_partial_deployment_leaves_the_protection_of_omitted_services_unchanged() {
+    let mut spec = stack([Some(1); 3]);
+    spec.services[1].on_node_loss = Some(OnNodeLoss::Wait);
+    let (mut world, ..) = protected(&spec);
+    spec.services = vec![with_volumes("backup", 1, &["data"])];
+    spec.services[0].on_node_loss = Some(OnNodeLoss::Wait);
+    world.command(DeployStack { keep_removed: true, ..deploy_request(&spec) }).unwrap();
+    assert_eq!(copies(&mut world), [1, 0, 1]);
+}
+
+#[test]
+fn a_rollback_restores_the_copies_together_with_the_policy() {
+    for stated in [None, Some(0)] {
+        let (mut world, ..) = protected(&stack([Some(1); 3]));
+        deploy_and_wait(&mut world, &stack([stated; 3]));
+        assert_eq!(policy(&mut world, "db"), OnNodeLoss::Wait);
+        roll_back(&mut world, None).unwrap();
+        wait_for(&mut world, StackState::Done);
+        assert_eq!((policy(&mut world, "db"), copies(&mut world)), (OnNodeLoss::Warm, [1; 3]));
+    }
+}
+
+#[test]
+fn an_anonymous_volume_that_the_image_has_dropped_stays_in_the_group() {
+    let mut spec = stack([Some(1); 3]);
+    spec.volumes[2].labels.set_anonymous_owner(Some(&"db".to_owned()));
+    let (mut world, ..) = protected(&spec);
+    spec.volumes.pop();
+    spec.services[0].task.container.mounts.pop();
+    deploy_and_wait(&mut world, &spec);
+    assert_eq!((policy(&mut world, "db"), copies(&mut world)), (OnNodeLoss::Warm, [1; 3]));
+}
+
+#[test]
+fn one_service_can_leave_without_harming_the_rest_of_its_group() {
+    for is_move in [false, true] {
+        let mut spec = stack([Some(1); 3]);
+        let (mut world, owner, standby) = protected(&spec);
+        let before = volume(&mut world, "data").volume;
+        if is_move {
+            world.command(move_to("files", standby)).unwrap();
+        } else {
+            spec.services[1].task.placement.constraints = vec![constraint(&format!("node.id!={owner}"))];
+            deploy(&mut world, &spec);
+            world.command(RelocateService { service: "app".to_owned(), slots: vec![1] }).unwrap();
+        }
+        world.wait_running_elsewhere("app", 1, owner);
+        let after = volume(&mut world, "data").volume;
+        assert_eq!((after.owner, &after.copies), (before.owner, &before.copies), "{is_move}");
+    }
+}
+
+#[test]
+fn a_group_leaves_a_dead_container_disk_once_a_task_has_to_start() {
+    let mut spec = shop(&[with_volumes("db", 1, &["data"])]);
+    (spec.volumes[0].warm_copies, spec.volumes[0].max_lag) = (1, Some(*WarmGroup::MAX_LAG_RANGE.end()));
+    let (mut world, owner, standby) = protected(&spec);
+    let scopes = [FaultScope::DeadDisk { has_containers: true, has_volumes: false }, FaultScope::NewTasks];
+    let faults =
+        scopes.map(|scope| NodeFault { check: NodeCheck::Disk, scope, detail: "read-only".to_owned() });
+    let report = HealthReport { faults: faults.into(), clock: world.now() };
+    world.send_from_agent(world.host_of(owner), AgentMessage::Health(report));
+    world.run_for(Duration::from_secs(30));
+    assert_eq!(world.hosts("db"), [owner].into());
+    spec.services[0].task.force_update += 1;
+    deploy(&mut world, &spec);
+    world.run_until("the failover", |world| world.hosts("db") == [standby].into());
+}
+
+#[test]
+fn an_operator_can_fail_over_without_a_volume_that_was_never_copied() {
+    let mut spec = stack([Some(1); 3]);
+    spec.volumes[1].name = NEVER_COPIED.to_owned();
+    spec.services[1] = with_volumes("app", 1, &[NEVER_COPIED]);
+    let (mut world, owner, standby) = protected(&spec);
+    world.power_off(world.host_of(owner));
+    world.run_for(Duration::from_secs(40));
+    assert_eq!(volume(&mut world, "data").volume.owner.node, Some(owner));
+    world.command(RelocateService { service: "db".to_owned(), slots: vec![1] }).unwrap();
+    world.run_until("the failover", |world| world.hosts("db") == [standby].into());
+    assert!(world.running("app").is_empty(), "the service has started without its data");
 }

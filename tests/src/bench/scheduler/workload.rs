@@ -90,6 +90,7 @@ impl Host {
             raft_id: None,
             downtime: None,
             tunnel_keys: Vec::new(),
+            has_dead_disk: false,
         })
     }
 }

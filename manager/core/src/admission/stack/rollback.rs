@@ -140,8 +140,8 @@ impl DeploymentBuilder<'_, '_> {
         let volumes = storage.stack_volumes(&old.volumes, &current.map_or(old, |it| it).volumes, &services);
         self.remove_services(&services, |_| false)?;
         let networks = self.deploy_networks(old.networks.values().cloned().collect())?;
-        let volumes = self.deploy_volumes(volumes)?;
-        self.set_warm_copies(&volumes)?;
+        let mut volumes = self.deploy_volumes(volumes)?;
+        self.protect_volumes(&mut volumes, &mut services)?;
         let files = self.restore_files(&old.files, &services);
         self.restore_backups(&old.backups);
         // The restored specs already name their file versions, so no versions are passed.

@@ -257,7 +257,7 @@ fn moving_volumes_reason(store: &Store, spec: &ServiceSpec) -> BlockReason {
                 "to start without a warm copy (standby copy of the volume)",
                 format!("swarmctl volume update --warm-copy 0 {name}"),
             );
-            return (!hosts.is_empty()).then(|| {
+            return (!hosts.is_empty() && volume.is_in_transit()).then(|| {
                 match volume.nodes.iter().find_map(|node| store.node(*node)) {
                     None => reason,
                     Some(before) => {

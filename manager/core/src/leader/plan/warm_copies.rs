@@ -64,9 +64,18 @@ fn next_copy_step<'a>(
         };
     }
     if needs_failover(observed, group, store, now) {
-        let standby =
-            observed.automatic_standby(group, store).ok().filter(|_| !observed.awaits_copy_report(group));
-        return standby.map(|it| fail_over(group, it, observed, store, now)).unwrap_or_default();
+        // Once an operator has abandoned the data, a volume that was never copied does not hold the others back.
+        let is_copied = |it: &Volume| {
+            it.copies.iter().any(|(node, copy)| observed.volumes.copy_snapshot(it, *node, copy.id).is_some())
+        };
+        let part = group
+            .subset(|it| group.owner().is_some() || is_copied(it))
+            .filter(|_| !observed.awaits_copy_report(group));
+        return part
+            .and_then(|it| {
+                Some(fail_over(&it, observed.automatic_standby(&it, store).ok()?, observed, store, now))
+            })
+            .unwrap_or_default();
     }
     let Some(node) = surplus_copy(observed, group, store) else { return Vec::new() };
     group.copies_on(node).map(|(it, _)| Action::DropCopy { volume: it.name.clone(), node }).collect()
@@ -105,7 +114,7 @@ fn needs_failover<'a>(
     let Some(owner) = group.owner() else { return group.wanted_copies() > 0 };
     // A node that announced its shutdown is not lost, because it is expected to return with all of the data.
     let is_lost = store.node(owner).is_none()
-        || observed.failovers.has_lost_volumes(owner)
+        || observed.failovers.half_dead_nodes.contains(&owner)
         || observed.fleet.lacks_leases(owner) && !observed.fleet.is_expected_back(owner, now);
     is_lost
         && group.services(store).any(|it| it.spec.on_node_loss() == OnNodeLoss::Warm)

@@ -96,7 +96,7 @@ impl Store {
         })
     }
 
-    fn change_node(&mut self, id: NodeId, change: impl FnOnce(&mut Node)) -> Result {
+    pub(super) fn change_node(&mut self, id: NodeId, change: impl FnOnce(&mut Node)) -> Result {
         let mut node = self.existing_node(id)?.clone();
         change(Arc::make_mut(&mut node));
         self.put_node(node);

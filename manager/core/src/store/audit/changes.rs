@@ -54,6 +54,7 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
         | Action::PlaceTask { .. }
         | Action::FinishTask { .. }
         | Action::RecordDowntime { .. }
+        | Action::RecordDeadDisk { .. }
         | Action::SetDesired { .. }
         | Action::SetUnleased { .. }
         | Action::SetAsleep { .. }

@@ -26,6 +26,7 @@ impl Store {
             self.node(home).is_none_or(|node| {
                 // A drain that moves data takes the host paths' current files to the new node.
                 matches!(node.spec.availability, Availability::Drain | Availability::Pause)
+                    || node.has_dead_disk
                     || node.downtime.as_ref().is_some_and(|downtime| {
                         downtime.cause != DowntimeCause::ShutdownNotice(ShutdownNotice::Restart)
                     })

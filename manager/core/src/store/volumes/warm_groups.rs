@@ -10,11 +10,13 @@ use crate::store::Store;
 #[derive(Debug, Clone)]
 pub(crate) struct CopyGroup<'a>(Vec<&'a Volume>);
 
-/// A volume without an owner or a copy has no data yet.
-fn group_key(volume: &Volume) -> Option<(&str, Option<NodeId>)> {
+/// A volume without an owner or a copy has no data yet. A volume leaves its group when it starts to move, because the move
+/// may delete its copy.
+fn group_key(volume: &Volume) -> Option<(&str, Option<NodeId>, Option<u64>)> {
+    let move_id = volume.moving.as_ref().filter(|_| !volume.is_failing_over()).map(|it| it.id);
     let has_data =
         !volume.removed && (volume.owner.node.is_some() || volume.active_copies().next().is_some());
-    volume.warm_group.as_ref().filter(|_| has_data).map(|it| (it.stack.as_str(), volume.owner.node))
+    volume.warm_group.as_ref().filter(|_| has_data).map(|it| (it.stack.as_str(), volume.owner.node, move_id))
 }
 
 impl<'a> CopyGroup<'a> {
@@ -32,6 +34,11 @@ impl<'a> CopyGroup<'a> {
 
     pub fn volumes(&self) -> impl Iterator<Item = &'a Volume> + Clone {
         self.0.iter().copied()
+    }
+
+    /// Returns `None` if no volume matches.
+    pub fn subset(&self, matches: impl Fn(&Volume) -> bool) -> Option<Self> {
+        Some(Self(self.volumes().filter(|it| matches(it)).collect())).filter(|it| !it.0.is_empty())
     }
 
     pub fn first(&self) -> &'a Volume {

@@ -279,7 +279,11 @@ impl LeaderView<'_> {
         match obstacle {
             FailoverObstacle::NoCopy => "no other node has a complete warm copy".to_owned(),
             FailoverObstacle::Lag { lag, limit } => {
-                format!("the warm copy lags by {} s, and the limit is {} s", lag.as_secs(), limit.as_secs())
+                format!(
+                    "the warm copy lags by up to {} s, and the limit is {} s",
+                    lag.as_secs(),
+                    limit.as_secs()
+                )
             }
             FailoverObstacle::Unfenced(service) => {
                 let name =

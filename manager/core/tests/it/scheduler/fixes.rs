@@ -86,6 +86,7 @@ impl RandomCluster {
             raft_id: None,
             downtime: None,
             tunnel_keys: Vec::new(),
+            has_dead_disk: false,
         }
     }
 

@@ -266,6 +266,7 @@ impl SchedulerPair {
             raft_id: None,
             downtime: None,
             tunnel_keys: Vec::new(),
+            has_dead_disk: false,
         };
         let state = [NodeState::Ready, NodeState::Down, NodeState::Unknown][usize::from(state)];
         let node = Arc::new(node);

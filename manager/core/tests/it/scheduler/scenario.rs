@@ -158,6 +158,7 @@ impl Scenario {
             raft_id: None,
             downtime: None,
             tunnel_keys: Vec::new(),
+            has_dead_disk: false,
         };
         let state = words.state.unwrap_or(NodeState::Ready);
         let status = NodeStatus {

@@ -31,6 +31,7 @@ const KEPT_FLAGS: &[&str] =
 const KEPT_TEXTS: &[&str] = &[
     "cluster update --health-port",
     "--proxy-constraint {}",
+    "--dns-names needs",
     "--follow-tag",
     "warm copies are not supported for",
     "has several names",

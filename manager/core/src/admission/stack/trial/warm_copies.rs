@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use swarm_model::{OnNodeLoss, ServiceSpec, SpecError, VolumeScope, VolumeSpec, WarmGroup};
+use swarm_model::{OnNodeLoss, ServiceSpec, SpecError, SystemFields, VolumeScope, VolumeSpec, WarmGroup};
 
 use super::DeploymentBuilder;
 use crate::admission::CommandSubject;
@@ -24,31 +24,7 @@ impl DeploymentBuilder<'_, '_> {
         while let Some(first) = pending.pop_first() {
             let linked = linked_volumes(first, services);
             pending.retain(|it| !linked.contains(it));
-            let users: Vec<_> = services
-                .iter_mut()
-                .filter(|it| it.task.container.volumes().any(|it| linked.contains(it)))
-                .collect();
-            let obstacle = users
-                .iter()
-                .find_map(|it| self.service_obstacle(it))
-                .or_else(|| linked.iter().find_map(|it| self.volume_obstacle(it, volumes)));
-            let specs = linked.iter().filter_map(|it| volumes.get(it));
-            let (copies, max_lag) =
-                (specs.clone().map(|it| it.warm_copies).max(), specs.filter_map(|it| it.max_lag).min());
-            for spec in volumes.values_mut().filter(|it| linked.contains(&it.name)) {
-                // Copies that an operator has set stay.
-                let is_managed = obstacle.is_none()
-                    || self.store.volume(&spec.name).is_some_and(|it| it.warm_group.is_some());
-                (spec.warm_copies, spec.max_lag) =
-                    (copies.filter(|_| obstacle.is_none()).unwrap_or(0), max_lag.filter(|_| is_managed));
-            }
-            match obstacle {
-                None => users.into_iter().for_each(|it| it.on_node_loss = Some(OnNodeLoss::Warm)),
-                Some(reason) => self.warnings.push(format!(
-                    "x-swarm.warm_copies does not protect {}: {reason}",
-                    Vec::from_iter(linked).join(", ")
-                )),
-            }
+            self.protect_linked(&linked, volumes, services);
         }
         let without_volumes = services.iter().filter(|it| {
             is_declared
@@ -69,8 +45,74 @@ impl DeploymentBuilder<'_, '_> {
         self.set_warm_copies(volumes)
     }
 
+    fn protect_linked(
+        &mut self,
+        linked: &BTreeSet<String>,
+        volumes: &mut Volumes,
+        services: &mut [ServiceSpec],
+    ) {
+        // The data rule keeps anonymous volumes that the request omits.
+        for volume in linked
+            .iter()
+            .filter_map(|it| self.store.volume(it))
+            .filter(|it| it.labels.anonymous_owner().is_some())
+        {
+            let (name, labels, scope) = (volume.name.clone(), volume.labels.clone(), volume.scope);
+            volumes.entry(name.clone()).or_insert(VolumeSpec {
+                name,
+                labels,
+                scope,
+                warm_copies: 0,
+                max_lag: None,
+                host_path: None,
+            });
+        }
+        let is_user = |spec: &ServiceSpec| spec.task.container.volumes().any(|it| linked.contains(it));
+        let obstacle = services
+            .iter()
+            .filter(|it| is_user(it))
+            .find_map(|it| self.service_obstacle(it))
+            .or_else(|| linked.iter().find_map(|it| self.volume_obstacle(it, volumes)));
+        let specs = linked.iter().filter_map(|it| volumes.get(it));
+        let (copies, max_lag) =
+            (specs.clone().map(|it| it.warm_copies).max(), specs.filter_map(|it| it.max_lag).min());
+        // A partial deployment must not contradict the policy of a service that it leaves as it is.
+        let revision = self.store.stack(&self.stack).and_then(|it| it.current_revision());
+        let omitted =
+            linked.iter().flat_map(|it| self.store.services_mounting(it)).map(|it| &it.spec).find(|spec| {
+                revision.is_some_and(|it| it.services.contains_key(&spec.name))
+                    && services.iter().all(|it| it.name != spec.name)
+                    && (spec.on_node_loss() == OnNodeLoss::Warm) == obstacle.is_some()
+            });
+        for spec in volumes.values_mut().filter(|it| linked.contains(&it.name)) {
+            let stored = self
+                .store
+                .volume(&spec.name)
+                .and_then(|it| Some((it.warm_copies, Some(it.warm_group.as_ref()?.max_lag))));
+            (spec.warm_copies, spec.max_lag) = match (omitted, &obstacle) {
+                (Some(_), _) => stored.unwrap_or_default(),
+                // Copies that an operator has set stay.
+                (None, Some(_)) => (0, stored.and(max_lag)),
+                (None, None) => (copies.unwrap_or(0), max_lag),
+            };
+        }
+        let obstacle = obstacle
+            .or(omitted
+                .map(|it| format!("{} does not fail over, and is not part of this deployment", it.name)));
+        match obstacle {
+            None => services
+                .iter_mut()
+                .filter(|it| is_user(it))
+                .for_each(|it| it.on_node_loss = Some(OnNodeLoss::Warm)),
+            Some(reason) => self.warnings.push(format!(
+                "x-swarm.warm_copies does not protect {}: {reason}",
+                Vec::from_iter(linked.clone()).join(", ")
+            )),
+        }
+    }
+
     /// Applies the declared numbers of copies. Other volumes keep theirs.
-    pub fn set_warm_copies(&mut self, volumes: &Volumes) -> Result<(), ApiError> {
+    fn set_warm_copies(&mut self, volumes: &Volumes) -> Result<(), ApiError> {
         for VolumeSpec { name, warm_copies, max_lag, .. } in volumes.values() {
             let volume = self
                 .store
