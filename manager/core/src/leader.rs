@@ -216,7 +216,7 @@ impl Leader {
 
     pub fn flush(&mut self, cx: &mut Context<'_>) {
         self.dispatcher.flush(&mut self.observed, cx);
-        self.shutdowns.flush(&self.observed.fleet, self.planner.state(), cx.store, cx.effects);
+        self.shutdowns.flush(&self.observed, self.planner.state(), cx.store, cx.effects);
         self.arm_timers();
     }
 

@@ -103,7 +103,13 @@ fn suggest_fix(path: &[&str], name: &str, value: &Node) -> Option<String> {
         _ => &[],
     };
     let valid: Vec<&str> = options.iter().copied().filter(|option| value.get(option).is_some()).collect();
+    let is_lag = |key: &str| key.contains("lag") && !valid.contains(&key);
     if name == EXTENSION_KEY && !valid.is_empty() {
+        if value.map().into_iter().flatten().any(|(key, _)| is_lag(key)) {
+            return Some(
+                "the limit for the lag of warm copies is `x-swarm.max_lag`, at the top level".to_owned(),
+            );
+        }
         let verb = if valid.len() == 1 { "takes" } else { "take" };
         let fix = || {
             format!("only `{}` {verb} effect here; move the other keys to a service", valid.join("` and `"))

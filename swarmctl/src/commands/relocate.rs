@@ -100,6 +100,11 @@ pub async fn relocate(client: &Client, args: &RelocateArgs, wait: &WaitArgs) -> 
     if selected.is_empty() {
         let what = match args.slot {
             Some(slot) => format!("cannot relocate: replica {name}.{slot} has no data on any node"),
+            None if service.data.iter().filter_map(node_of).any(|it| it.state() == v1::NodeState::Away) => {
+                format!(
+                    "nothing to relocate: the node with the data of {name} is expected back; to relocate anyway, pass --slot"
+                )
+            }
             None => format!("nothing to relocate: no task of {name} has its data on an unavailable node"),
         };
         return Err(Failure::failed(what).hint(format!("swarmctl service ps {name}")));

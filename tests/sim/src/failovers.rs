@@ -110,7 +110,18 @@ impl ServerLoss<'_> {
             self.await_new_home(home, 10)?;
         }
         self.await_records((fault != Fault::AllDisksDead).then_some(victim))?;
-        self.repair(victim)
+        self.repair(victim)?;
+        if self.shape.reboots && copies > 0 { self.reboot_owner() } else { Ok(()) }
+    }
+
+    /// A handover loses no write, and neither adds nor removes a notice.
+    fn reboot_owner(&mut self) -> Checked {
+        let notices = |it: &mut Self| it.status().matches("are lost").count();
+        let (home, before) = (self.host_of(DATABASE).ok_or("no database")?, notices(self));
+        self.world.announce_shutdown(home, swarm_model::ShutdownNotice::Shutdown);
+        self.within(30, "the handover", |it| it.host_of(DATABASE).is_some_and(|it| it != home))?;
+        self.ledger.check_handover(self.world, home, self.host_of(DATABASE).ok_or("no database")?)?;
+        ensure(notices(self) == before, || "the notices have changed".to_owned())
     }
 
     fn deploy(&mut self) -> Checked {

@@ -58,6 +58,7 @@ fn remaining_hold(route: &Route, since: Instant) -> Option<Duration> {
 /// Waits for the end of the failover. Returns false at once if the route's quota is used up.
 pub async fn hold(route: &mut Arc<Route>, record: &mut RequestRecord) -> bool {
     record.has_awaited_failover = true;
+    record.set_backend(None);
     let (shared, since) = (&record.client.shared, Instant::now());
     let Some(_permit) = route.meter.waiting_quota.acquire(shared.limits.waiting_per_route) else {
         return false;

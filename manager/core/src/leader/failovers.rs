@@ -142,11 +142,20 @@ fn recovering_services(
             recovering.insert(service.id, now + MAX_HOLD_TIME);
         }
     }
-    recovering.retain(|service, until| {
-        if store
-            .tasks_of_service(*service)
-            .any(|it| observed.serving.is_running(it.id) && !it.node.is_some_and(is_lost))
+    let leaving =
+        store.nodes().filter(|it| observed.is_shutting_down(it.id)).flat_map(|it| store.tasks_on_node(it.id));
+    for service in leaving.filter(|it| it.outcome.is_none()).filter_map(|it| store.service(it.service)) {
+        if !service.spec.mode.is_job()
+            && store.copy_group_of(service).is_some_and(|it| observed.handover_standby(&it, store).is_some())
         {
+            recovering.entry(service.id).or_insert(now + MAX_HOLD_TIME);
+        }
+    }
+    recovering.retain(|service, until| {
+        if store.tasks_of_service(*service).any(|it| {
+            observed.serving.is_running(it.id)
+                && !it.node.is_some_and(|it| is_lost(it) || observed.is_shutting_down(it))
+        }) {
             *until = (now + RECOVERY_TIME).min(*until);
         }
         now < *until

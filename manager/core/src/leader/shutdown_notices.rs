@@ -69,16 +69,32 @@ impl NodeShutdowns {
     }
 
     /// Sends changed responses to shutdown notices, and closes the sessions of nodes that have left.
-    pub fn flush(&mut self, fleet: &Fleet, plan: &PlanState, store: &Store, effects: &mut Vec<Effect>) {
+    pub fn flush(
+        &mut self,
+        observed: &ObservedState,
+        plan: &PlanState,
+        store: &Store,
+        effects: &mut Vec<Effect>,
+    ) {
+        let fleet = &observed.fleet;
         for node in std::mem::take(&mut self.responses_due) {
             let (Some(announced), Some(session)) = (self.notices.get_mut(&node), fleet.session(node)) else {
                 continue;
             };
             let data = slots_with_data_on(node, store).take(ShutdownResponse::MAX_LISTED_NAMES);
             let is_leaving = announced.notice == ShutdownNotice::Leave;
+            let mut blocking_tasks = blocking_tasks(plan, node, announced.notice, store);
+            let warm = observed.volumes.with_warm_copies.iter().filter_map(|it| store.volume(it));
+            let mut owned = warm.filter(|it| blocking_tasks.is_empty() && it.owner.node == Some(node));
+            if let Some(volume) =
+                owned.find(|it| observed.handover_standby(&store.copy_group(it), store).is_some())
+            {
+                blocking_tasks.push(format!("volume {}", volume.name));
+                self.responses_due.insert(node);
+            }
             let response = ShutdownResponse {
                 is_recorded: is_downtime_recorded(node, fleet, store),
-                blocking_tasks: blocking_tasks(plan, node, announced.notice, store),
+                blocking_tasks,
                 data_slots: if is_leaving { data.collect() } else { Vec::new() },
             };
             if announced.last_response.as_ref() != Some(&response) {

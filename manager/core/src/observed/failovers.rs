@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use swarm_model::{
-    FaultScope, HealthReport, MoveState, Node, NodeId, OnNodeLoss, ServiceId, TaskId, Timestamp, WarmGroup,
+    Availability, FaultScope, HealthReport, MoveState, Node, NodeId, OnNodeLoss, ServiceId, ShutdownNotice,
+    TaskId, Timestamp, WarmGroup,
 };
 
 use super::ObservedState;
@@ -158,6 +159,18 @@ impl ObservedState {
         let unfenced =
             placed.find(|it| store.spec_of(it).is_some_and(|it| it.on_node_loss() != OnNodeLoss::Warm));
         unfenced.map_or(Ok(standby), |it| Err(FailoverObstacle::Unfenced(it.service)))
+    }
+
+    /// Returns the copy to which a stack's group is handed over, because its owner is shutting down.
+    pub fn handover_standby<'a>(&self, group: &CopyGroup<'a>, store: &'a Store) -> Option<Standby> {
+        let is_due = group.first().warm_group.is_some()
+            && self.fleet.shutdown_notice(group.owner()?) == Some(ShutdownNotice::Shutdown)
+            && group.services(store).any(|it| it.spec.on_node_loss() == OnNodeLoss::Warm);
+        let is_active =
+            |node| store.node(node).is_some_and(|it| it.spec.availability == Availability::Active);
+        is_due
+            .then(|| self.automatic_standby(group, store).ok())?
+            .filter(|it| is_active(it.node) && self.fleet.shutdown_notice(it.node).is_none())
     }
 
     /// Whether a reachable node has yet to report the age of a copy, which may be the newest.

@@ -206,7 +206,7 @@ fn summarize_nodes(view: &LeaderView<'_>, nodes: &[NodeCapacity]) -> Vec<String>
         (!names.is_empty()).then(|| join_names(&names, names.len()))
     };
     let lose = names(|it| !it.can_lose).map_or_else(
-        || "The cluster has the capacity to lose any one node.".to_owned(),
+        || "Without any one node, the others have enough memory and CPU.".to_owned(),
         |it| format!("The cluster lacks the capacity to lose: {it}."),
     );
     let spare = names(|it| it.can_spare).map_or_else(

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use swarm_model::{Timestamp, Volume};
+use swarm_model::{ChangeDetail, EventPayload, LostWrites, Timestamp, Volume};
 
 use super::cluster::{cluster_subject, volume_subject};
 use super::view::{Problem, Remedy};
@@ -12,44 +12,88 @@ use crate::views::wording::{join_names, node_name};
 
 /// This outlasts a weekend.
 const NOTICE_PERIOD: Duration = Duration::from_hours(72);
+const MAX_EXPORT_COMMANDS: usize = 8;
 
-pub(super) fn failover_notices(view: &LeaderView<'_>, now: Timestamp) -> Vec<Problem> {
-    let mut groups = BTreeMap::<_, Vec<&Volume>>::new();
-    for volume in view.store.volumes().filter(|it| !it.removed && !it.is_failing_over()) {
-        if let Some(failover) = volume.failover.filter(|it| now.since(it.at) < NOTICE_PERIOD) {
-            let name = volume.warm_group.as_ref().map_or(&volume.name, |it| &it.stack);
-            groups.entry((name, failover.at, volume.owner.node)).or_default().push(volume);
-        }
-    }
-    groups.values().filter_map(|it| failover_notice(view, it)).collect()
+/// A failover of one volume. The nodes are host names, as in events.
+struct Loss {
+    node: String,
+    old_nodes: Vec<String>,
+    lost: LostWrites,
 }
 
-fn failover_notice(view: &LeaderView<'_>, volumes: &[&Volume]) -> Option<Problem> {
+pub(super) fn failover_notices(view: &LeaderView<'_>, now: Timestamp) -> Vec<Problem> {
+    let (store, is_recent) = (view.store, |at: Timestamp| now.since(at) < NOTICE_PERIOD);
+    let volumes = store.volumes().filter(|it| !it.removed && it.failover.is_some_and(|it| is_recent(it.at)));
+    let volumes: BTreeMap<_, &Volume> = volumes.map(|it| (&it.name, &**it)).collect();
+    let latest = volumes.values().filter_map(|it| Some((*it, it.failover?.at, latest_loss(view, it)?)));
+    // A volume records only its latest failover.
+    let events = store.audit().latest_changes().take_while(|it| !volumes.is_empty() && is_recent(it.time));
+    let earlier = events.filter_map(|event| {
+        let EventPayload::Change(change) = &event.payload else { return None };
+        let volume = *volumes.get(&change.name)?;
+        let ChangeDetail::FailedOverWithLoss { node, old_nodes, lost } = change.detail.clone()? else {
+            return None;
+        };
+        (volume.created_at..volume.failover?.at).contains(&event.time).then_some((
+            volume,
+            event.time,
+            Loss { node, old_nodes, lost },
+        ))
+    });
+    let mut groups = BTreeMap::new();
+    for (volume, at, loss) in latest.chain(earlier) {
+        let name = volume.warm_group.as_ref().map_or(&volume.name, |it| &it.stack);
+        groups
+            .entry((name, at, loss.node.clone()))
+            .or_insert((loss, BTreeMap::new()))
+            .1
+            .insert(&volume.name, volume);
+    }
+    let notice = |((_, at, _), (loss, members)): (_, (_, BTreeMap<_, _>))| {
+        failover_notice(view, &Vec::from_iter(members.into_values()), at, &loss)
+    };
+    groups.into_iter().filter_map(notice).collect()
+}
+
+fn latest_loss(view: &LeaderView<'_>, volume: &Volume) -> Option<Loss> {
+    // The two times are equal after a handover, which loses nothing.
+    let failover = volume.failover.filter(|it| it.copied_at != it.lost_at && !volume.is_failing_over())?;
+    let (owner, host) = (volume.owner.node?, |node| Some(view.store.node(node)?.engine.hostname.clone()));
+    let old_nodes = volume.old_copy_nodes(failover.from, owner).filter_map(host).collect();
+    Some(Loss { node: host(owner)?, old_nodes, lost: failover.lost_writes() })
+}
+
+fn failover_notice(
+    view: &LeaderView<'_>,
+    volumes: &[&Volume],
+    at: Timestamp,
+    loss: &Loss,
+) -> Option<Problem> {
     let (first, others) = volumes.split_first()?;
-    let (failover, owner) = (first.failover?, view.store.node(first.owner.node?)?);
     let names: Vec<String> = volumes.iter().map(|it| it.name.clone()).collect();
     let mut cause = format!(
         "{} failed over to the warm copy on {}; {}",
         join_names(&names, names.len()),
-        node_name(owner),
-        failover.lost_writes()
+        loss.node,
+        loss.lost
     );
     let mut remedies = Vec::new();
-    for old in first.old_copy_nodes(failover.from, owner.id).filter_map(|it| view.store.node(it)) {
+    let nodes =
+        first.nodes.iter().filter(|it| Some(**it) != first.owner.node).filter_map(|it| view.store.node(*it));
+    for old in nodes.filter(|it| loss.old_nodes.contains(&it.engine.hostname)) {
         cause += &format!("; {} has an old copy", node_name(old));
-        remedies.push(Remedy::on_any_host(format!(
-            "swarmctl volume export {0} --node {1} > {0}.tar",
-            first.name,
-            view.store.node_argument(old)
-        )));
+        let node = view.store.node_argument(old);
+        let export =
+            |name| Remedy::on_any_host(format!("swarmctl volume export {name} --node {node} > {name}.tar"));
+        remedies.extend(names.iter().take(MAX_EXPORT_COMMANDS).map(export));
     }
-    let id = format!("failover {} {}", first.name, failover.at.as_micros());
+    let id = format!("failover {} {}", first.name, at.as_micros());
     let affected = others.iter().map(|it| volume_subject(it)).collect();
     Some(Problem {
         is_warning: true,
         remedies,
         affected,
-        ..Problem::new(id, volume_subject(first), "failed over", failover.at, cause)
+        ..Problem::new(id, volume_subject(first), "failed over", at, cause)
     })
 }
 

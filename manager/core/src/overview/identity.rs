@@ -99,6 +99,10 @@ pub(super) fn removal_remedy(view: &LeaderView<'_>, overview: &NodeOverview, has
         || overview.view.state != NodeState::Down
         || !has_left && has_data;
     let force = if needs_force { "--force " } else { "" };
-    let caution = if has_data { "abandons the data on that node" } else { "" };
+    let caution = match (has_data, view.observed.failovers.recovering_services.is_empty()) {
+        (true, true) => "abandons the data on that node",
+        (true, false) => "abandons the data on that node; first wait for the failover in progress",
+        (false, _) => "",
+    };
     Remedy::on_any_host(format!("swarmctl node rm {force}{name}")).with_caution(caution)
 }

@@ -85,6 +85,14 @@ impl<'a> NodeLoss<'a> {
         managers().filter(|it| self.survives(it.id)).count() * 2 > managers().count()
     }
 
+    fn quorum_fix(&self) -> &'static str {
+        if self.view.store.managers().count() < 3 {
+            "run three managers; see swarmctl node promote"
+        } else {
+            "start or replace the managers that are down"
+        }
+    }
+
     /// Returns the nodes of the service's tasks, or that of its data while it sleeps.
     fn nodes_of(&self, service: &Service) -> Vec<NodeId> {
         let store = self.view.store;
@@ -142,10 +150,7 @@ impl<'a> NodeLoss<'a> {
         {
             Some(self.data_outage(service))
         } else if !has_quorum {
-            lasting(
-                format!("the managers lose their quorum, which {name} needs"),
-                "run three managers; see swarmctl node promote",
-            )
+            lasting(format!("the managers lose their quorum, which {name} needs"), self.quorum_fix())
         } else if spec.mode.is_global() || spec.has_route_backends() && !has_proxy() {
             lasting(
                 format!("no other node may serve {name}"),
@@ -242,11 +247,17 @@ impl<'a> NodeLoss<'a> {
         } else {
             "if the disk is gone, all of that data"
         };
+        let is_written_path = |it: &&&std::sync::Arc<swarm_model::Volume>| {
+            it.current_host_path().is_some() && it.current_fallback_files().is_none()
+        };
         let line = "`x-swarm: {warm_copies: 1}` at the top level of the Compose file";
-        let fix = match (other, volumes.iter().find(|it| it.current_host_path().is_some()), volumes.first()) {
+        let fix = match (other, volumes.iter().find(is_written_path), volumes.first()) {
             (Some(mount), ..) => format!("store {} in a named volume, and add {line}", mount.target),
             (_, Some(volume), _) => {
-                format!("store {} as a volume (swarmctl volume convert --help), and add {line}", volume.name)
+                format!(
+                    "mount the host path with :ro or run `swarmctl volume move {} OTHER_NODE`, then deploy with {line}",
+                    volume.name
+                )
             }
             (_, _, None) => format!(
                 "`x-swarm: {{on_node_loss: replace}}` under {}, if every node has its host paths",

@@ -196,6 +196,9 @@ impl ClusterSnapshot {
             };
             volumes.values().filter(is_mounted)
         };
+        let is_only_read = |volume: &v1::Volume| {
+            stack.project_paths.values().any(|it| it.dedicated_volume == volume.name && !it.is_written)
+        };
         let owners = mounted().filter(|it| it.directory.is_none()).map(|volume| &volume.owner_id);
         let mut data_nodes = owners.chain(self.bind_mount_nodes.get(name).into_iter().flatten());
         if spec.mode.is_global() {
@@ -204,7 +207,7 @@ impl ClusterSnapshot {
             Some(format!("the placement constraints of {name} exclude this node"))
         } else if spec.on_node_loss.is_some_and(|it| it != OnNodeLoss::Wait)
             || mounted().any(|it| it.warm_copies > 0)
-            || stack.follows_data(spec) && mounted().all(|it| it.directory.is_none())
+            || stack.follows_data(spec) && mounted().all(|it| it.directory.is_none() || is_only_read(it))
         {
             Some(format!("{name} is set up to fail over to another node"))
         } else {

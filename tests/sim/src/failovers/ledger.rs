@@ -47,6 +47,19 @@ impl Ledger {
         ensure(owners.len() <= 1, || "the volumes have different owners".to_owned())
     }
 
+    pub fn check_handover(&self, world: &World, from: usize, to: usize) -> Checked {
+        world.committed.volumes.keys().try_for_each(|name| {
+            let [old, new] = [from, to].map(|it| world.hosts[it].runtime.volumes[name].write_count);
+            let first = self.writes[&(to, name.clone())]
+                .iter()
+                .filter(|(_, at)| Some(**at) >= world.committed.volumes[name].failover.map(|it| it.at));
+            // The new task has written once at its start, before the first write of this ledger.
+            ensure(first.map(|(number, _)| *number).min() > Some(old + 1), || {
+                format!("{name} went from {old} to {new} writes")
+            })
+        })
+    }
+
     pub fn check_failover(&self, world: &World, from: usize, to: usize) -> Checked {
         let mut instants = BTreeSet::new();
         for (name, volume) in world.committed.volumes.iter() {

@@ -43,6 +43,8 @@ pub struct Shape {
     pub grows: bool,
     /// Whether the agents with the copies restart during the failover.
     pub restarts_standby: bool,
+    /// Whether the node with the data reboots in the end.
+    pub reboots: bool,
     pub delay: Duration,
 }
 
@@ -72,6 +74,7 @@ impl Shape {
             is_grouped: below("group", 3) == 0,
             grows: below("grows", 3) == 0,
             restarts_standby: below("restart", 4) == 0,
+            reboots: below("reboot", 2) == 0,
             delay: rng.substream("delay").millis(0..5_000),
         }
     }

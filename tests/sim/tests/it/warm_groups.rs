@@ -134,8 +134,7 @@ fn a_group_leaves_a_dead_container_disk_once_a_task_has_to_start() {
     world.send_from_agent(world.host_of(owner), AgentMessage::Health(report));
     world.run_for(Duration::from_secs(30));
     assert_eq!(world.hosts("db"), [owner].into());
-    spec.services[0].task.force_update += 1;
-    deploy(&mut world, &spec);
+    world.exit_first_task("db", 1);
     world.run_until("the failover", |world| world.hosts("db") == [standby].into());
 }
 

@@ -2,7 +2,7 @@
 //!
 //! A copy is dropped only when the wanted number of other copies is up to date. A failover happens only if the volume's
 //! node is lost, no task there can write any more, and a service requests it; or if an operator has abandoned that
-//! node's data.
+//! node's data. A node that shuts down hands a stack's volumes over once their copy has every write.
 
 use swarm_model::{
     Availability, Failover, MoveState, NodeId, NodeState, OnNodeLoss, Refresh, Timestamp, Volume, WarmGroup,
@@ -63,6 +63,18 @@ fn next_copy_step<'a>(
             Vec::new()
         };
     }
+    if let Some(Standby { node: to, .. }) =
+        observed.handover_standby(group, store).filter(|it| has_all_writes(it, group, observed, store))
+    {
+        let hand_over = |it: &Volume| Action::FailOverVolume {
+            volume: it.name.clone(),
+            to,
+            lost_at: now,
+            copied_at: now,
+            lost: None,
+        };
+        return group.volumes().map(hand_over).collect();
+    }
     if needs_failover(observed, group, store, now) {
         // Once an operator has abandoned the data, a volume that was never copied does not hold the others back.
         let is_copied = |it: &Volume| {
@@ -79,6 +91,24 @@ fn next_copy_step<'a>(
     }
     let Some(node) = surplus_copy(observed, group, store) else { return Vec::new() };
     group.copies_on(node).map(|(it, _)| Action::DropCopy { volume: it.name.clone(), node }).collect()
+}
+
+/// Whether the copy was made after the last task on the owner had ended.
+fn has_all_writes<'a>(
+    standby: &Standby,
+    group: &CopyGroup<'a>,
+    observed: &ObservedState,
+    store: &'a Store,
+) -> bool {
+    let Some(owner) = group.owner() else { return false };
+    let tasks = group.services(store).flat_map(|it| store.tasks_of_service(it.id));
+    let ends = tasks.filter(|it| it.node == Some(owner)).filter_map(|it| Some(it.outcome.as_ref()?.at));
+    // Finished tasks may have been pruned, so the copy must also be newer than their replacements.
+    let starts = group.services(store).flat_map(|it| store.tasks_of_service(it.id)).map(|it| it.created_at);
+    ends.chain(starts).all(|at| at < standby.copied_at)
+        && !group
+            .volumes()
+            .any(|it| store.is_mounted_on(owner, &it.name) || observed.volumes.may_be_outdated(it))
 }
 
 fn fail_over(

@@ -237,8 +237,12 @@ impl LeaderView<'_> {
         let standby =
             volume.map(|it| self.observed.automatic_standby(&self.store.copy_group(it), self.store.whole()));
         let relocate = format!("swarmctl service relocate {} --slot {slot}", spec.name);
+        let (fleet, owner) = (&self.observed.fleet, volume.and_then(|it| self.store.node(it.owner.node?)));
+        let is_lost = owner.is_none_or(|it| {
+            fleet.lacks_leases(it.id) && fleet.shutdown_notice(it.id) != Some(ShutdownNotice::Shutdown)
+        });
         match (spec.on_node_loss(), standby) {
-            (OnNodeLoss::Warm, Some(Ok(_))) => None,
+            (OnNodeLoss::Warm, Some(Ok(_))) if is_lost => None,
             (
                 OnNodeLoss::Warm,
                 Some(Err(obstacle @ (FailoverObstacle::Lag { .. } | FailoverObstacle::Unfenced(_)))),
@@ -254,7 +258,7 @@ impl LeaderView<'_> {
                     COPY_LOSS_WARNING,
                 ))
             }
-            (OnNodeLoss::Warm, _) => {
+            (OnNodeLoss::Warm, None | Some(Err(_))) => {
                 let message = format!(
                     "{}; the task fails over as soon as a node with a warm (standby) copy of the \
                      volume is available",

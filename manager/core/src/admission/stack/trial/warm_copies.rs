@@ -169,7 +169,7 @@ impl DeploymentBuilder<'_, '_> {
         let Some(spec) = volumes.get(name) else { return Some(format!("volume {name} is external")) };
         if let Some(directory) = self.store.volume(name)?.current_host_path() {
             Some(format!(
-                "the host path {} cannot follow; see: swarmctl volume convert --help",
+                "the host path {} cannot follow; mount it with :ro or run `swarmctl volume move {name} OTHER_NODE`, then deploy again",
                 directory.path
             ))
         } else {
