@@ -33,7 +33,7 @@ fn a_stacks_volumes_leave_a_dead_disk_together_and_clients_reconnect() {
         nodes: 3,
         managers: 3,
         small_disks: 3,
-        disk_bytes: Some(1 << 30),
+        disk_bytes: Some(4 << 30),
         ..Options::default()
     })
     .with_busybox();

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use swarm_manager_core::api::{DeployStack, RelocateService, StackSpec};
 use swarm_model::{
-    AgentMessage, FaultScope, HealthReport, NodeCheck, NodeFault, NodeId, OnNodeLoss, StackState,
-    SystemFields, WarmGroup,
+    AgentMessage, FaultScope, HealthReport, MoveKey, MoveState, NodeCheck, NodeFault, NodeId, OnNodeLoss,
+    SnapshotVersion, StackState, SystemFields, WarmGroup,
 };
 use swarm_sim::script::TestWorld;
 use swarm_sim::script::specs::{NEVER_COPIED, constraint, deploy_request, with_volumes};
@@ -125,13 +125,17 @@ fn one_service_can_leave_without_harming_the_rest_of_its_group() {
 #[test]
 fn a_group_leaves_a_dead_container_disk_once_a_task_has_to_start() {
     let mut spec = shop(&[with_volumes("db", 1, &["data"])]);
-    (spec.volumes[0].warm_copies, spec.volumes[0].max_lag) = (1, Some(*WarmGroup::MAX_LAG_RANGE.end()));
+    (spec.volumes[0].warm_copies, spec.volumes[0].max_lag) = (1, Some(WarmGroup::DEFAULT_MAX_LAG));
     let (mut world, owner, standby) = protected(&spec);
     let scopes = [FaultScope::DeadDisk { has_containers: true, has_volumes: false }, FaultScope::NewTasks];
     let faults =
         scopes.map(|scope| NodeFault { check: NodeCheck::Disk, scope, detail: "read-only".to_owned() });
     let report = HealthReport { faults: faults.into(), clock: world.now() };
     world.send_from_agent(world.host_of(owner), AgentMessage::Health(report));
+    let key =
+        MoveKey { id: volume(&mut world, "data").volume.copies[&standby].id, volume: "data".to_owned() };
+    let state = MoveState::HasCopy(Some(SnapshotVersion { epoch: 1, at: world.now() }));
+    world.send_from_agent(world.host_of(standby), AgentMessage::Moves([(key, state)].into()));
     world.run_for(Duration::from_secs(30));
     assert_eq!(world.hosts("db"), [owner].into());
     world.exit_first_task("db", 1);
