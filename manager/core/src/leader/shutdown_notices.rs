@@ -86,9 +86,7 @@ impl NodeShutdowns {
             let mut blocking_tasks = blocking_tasks(plan, node, announced.notice, store);
             let warm = observed.volumes.with_warm_copies.iter().filter_map(|it| store.volume(it));
             let mut owned = warm.filter(|it| blocking_tasks.is_empty() && it.owner.node == Some(node));
-            if let Some(volume) =
-                owned.find(|it| observed.handover_standby(&store.copy_group(it), store).is_some())
-            {
+            if let Some(volume) = owned.find(|it| observed.awaits_handover(&store.copy_group(it), store)) {
                 blocking_tasks.push(format!("volume {}", volume.name));
                 self.responses_due.insert(node);
             }

@@ -161,16 +161,24 @@ impl ObservedState {
         unfenced.map_or(Ok(standby), |it| Err(FailoverObstacle::Unfenced(it.service)))
     }
 
-    /// Returns the copy to which a stack's group is handed over, because its owner is shutting down.
+    /// Whether the owner of a stack's group is shutting down, and a node with a copy could take over.
+    pub fn awaits_handover<'a>(&self, group: &CopyGroup<'a>, store: &'a Store) -> bool {
+        group.first().warm_group.is_some()
+            && group.owner().and_then(|it| self.fleet.shutdown_notice(it)) == Some(ShutdownNotice::Shutdown)
+            && group.services(store).any(|it| it.spec.on_node_loss() == OnNodeLoss::Warm)
+            && group.copy_nodes().into_iter().any(|it| self.stays_active(it, store))
+    }
+
+    /// Returns `None` also while the volumes' reports of one snapshot are still arriving.
     pub fn handover_standby<'a>(&self, group: &CopyGroup<'a>, store: &'a Store) -> Option<Standby> {
-        let is_due = group.first().warm_group.is_some()
-            && self.fleet.shutdown_notice(group.owner()?) == Some(ShutdownNotice::Shutdown)
-            && group.services(store).any(|it| it.spec.on_node_loss() == OnNodeLoss::Warm);
-        let is_active =
-            |node| store.node(node).is_some_and(|it| it.spec.availability == Availability::Active);
-        is_due
-            .then(|| self.automatic_standby(group, store).ok())?
-            .filter(|it| is_active(it.node) && self.fleet.shutdown_notice(it.node).is_none())
+        let standby = self.awaits_handover(group, store).then(|| self.automatic_standby(group, store))?;
+        standby.ok().filter(|it| self.stays_active(it.node, store))
+    }
+
+    fn stays_active(&self, node: NodeId, store: &Store) -> bool {
+        store.node(node).is_some_and(|it| it.spec.availability == Availability::Active)
+            && self.fleet.shutdown_notice(node).is_none()
+            && !self.fleet.lacks_leases(node)
     }
 
     /// Whether a reachable node has yet to report the age of a copy, which may be the newest.
