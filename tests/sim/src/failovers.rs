@@ -121,7 +121,10 @@ impl ServerLoss<'_> {
         self.world.announce_shutdown(home, swarm_model::ShutdownNotice::Shutdown);
         self.within(30, "the handover", |it| it.host_of(DATABASE).is_some_and(|it| it != home))?;
         self.ledger.check_handover(self.world, home, self.host_of(DATABASE).ok_or("no database")?)?;
-        ensure(notices(self) == before, || "the notices have changed".to_owned())
+        let stale = format!("host-{} has an old copy", self.host_of(DATABASE).ok_or("no database")?);
+        ensure(notices(self) == before && !self.status().contains(&stale), || {
+            "the notices have changed".to_owned()
+        })
     }
 
     fn deploy(&mut self) -> Checked {

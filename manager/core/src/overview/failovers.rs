@@ -63,6 +63,14 @@ fn latest_loss(view: &LeaderView<'_>, volume: &Volume) -> Option<Loss> {
     Some(Loss { node: host(owner)?, old_nodes, lost: failover.lost_writes() })
 }
 
+/// Whether the volume has failed over to `host` after `since`, which renames the old copy there.
+fn has_returned(view: &LeaderView<'_>, volume: &Volume, host: &str, since: Timestamp) -> bool {
+    view.store.audit().latest_changes().take_while(|it| it.time > since).any(|event| {
+        let EventPayload::Change(change) = &event.payload else { return false };
+        change.name == volume.name && matches!(&change.detail, Some(ChangeDetail::FailedOver { node } | ChangeDetail::FailedOverWithLoss { node, .. }) if node == host)
+    })
+}
+
 fn failover_notice(
     view: &LeaderView<'_>,
     volumes: &[&Volume],
@@ -78,13 +86,22 @@ fn failover_notice(
         loss.lost
     );
     let mut remedies = Vec::new();
-    let nodes =
-        first.nodes.iter().filter(|it| Some(**it) != first.owner.node).filter_map(|it| view.store.node(*it));
-    for old in nodes.filter(|it| loss.old_nodes.contains(&it.engine.hostname)) {
+    for old in view.store.nodes().filter(|it| loss.old_nodes.contains(&it.engine.hostname)) {
+        if first.owner.node == Some(old.id) || has_returned(view, first, &old.engine.hostname, at) {
+            cause += &format!(
+                "; the data has been on {} again since, so look for the old copy under the name VOLUME.aside-N",
+                node_name(old)
+            );
+            remedies.push(Remedy::on_any_host("swarmctl volume ls"));
+            continue;
+        } else if !first.nodes.contains(&old.id) {
+            continue;
+        }
         cause += &format!("; {} has an old copy", node_name(old));
         let node = view.store.node_argument(old);
-        let export =
-            |name| Remedy::on_any_host(format!("swarmctl volume export {name} --node {node} > {name}.tar"));
+        let export = |name| {
+            Remedy::on_any_host(format!("swarmctl volume export {name} --node {node} > {name}.{node}.tar"))
+        };
         remedies.extend(names.iter().take(MAX_EXPORT_COMMANDS).map(export));
     }
     let id = format!("failover {} {}", first.name, at.as_micros());

@@ -157,6 +157,10 @@ impl DeploymentBuilder<'_, '_> {
             Some(format!(
                 "{name} writes to {source}, which cannot follow; use a named volume, or mount it read-only"
             ))
+        } else if spec.task.container.volumes().next().is_none() {
+            Some(format!(
+                "{name} waits for its node; if every node has its host paths, set its x-swarm.on_node_loss to replace"
+            ))
         } else if spec.on_node_loss.is_some_and(|it| it != OnNodeLoss::Warm) {
             Some(format!("{name} has another x-swarm.on_node_loss than warm"))
         } else {
