@@ -17,7 +17,6 @@ use std::time::Duration;
 use swarm_model::{BackupSchedule, HostCertificate, ImageRef, Platform, Timestamp};
 
 pub use self::backups::BackupGroup;
-pub(crate) use self::dns_records::ADDRESS_LABEL;
 pub use self::dns_records::{DnsTarget, DnsUpdate};
 use crate::api::{AnyCommand, CertificateView, ClusterOverview, RecordBackup, RecordClusterBackup};
 use crate::store::{Store, StoreChange};

@@ -57,3 +57,6 @@ pub use tables::first_raft_id;
 pub use tombstones::RemovedNodes;
 pub(crate) use volumes::CopyGroup;
 pub(crate) use volumes::{VolumeLocation, volumes_of_slot};
+
+/// The node label with the addresses at which visitors reach the node, separated by commas.
+pub(crate) const ADDRESS_LABEL: &str = "swarm.public-address";

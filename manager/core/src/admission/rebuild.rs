@@ -87,7 +87,7 @@ fn inherited_spec(node: &Node, former: &[&Node], constraints: &BTreeSet<&Constra
         .iter()
         .rev()
         .flat_map(|it| it.spec.labels.clone())
-        .filter(|(key, _)| key != crate::background::ADDRESS_LABEL);
+        .filter(|(key, _)| key != crate::store::ADDRESS_LABEL);
     let labels = inherited.chain(node.spec.labels.clone()).collect();
     let mut spec = NodeSpec { role: node.spec.role, availability: Availability::Active, labels };
     spec.labels.set_met_constraints(None);

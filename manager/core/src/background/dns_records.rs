@@ -11,10 +11,8 @@ use swarm_model::{AcmeSettings, Availability, Node, NodeId, NodeState, Timestamp
 use super::{Interval, Work, WorkQueue};
 use crate::observed::ObservedState;
 use crate::observed::fleet::Liveness;
-use crate::store::Store;
+use crate::store::{ADDRESS_LABEL, Store};
 
-/// The node label with the addresses at which visitors reach the node, separated by commas.
-pub(crate) const ADDRESS_LABEL: &str = "swarm.public-address";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const REMOVAL_DELAY: Duration = Duration::from_secs(10);
 const RETURN_DELAY: Duration = Duration::from_secs(60);
