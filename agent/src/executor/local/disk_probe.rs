@@ -55,7 +55,9 @@ async fn monitor_disk(node: &LocalNode, index: usize, directory: &Path) {
                 result = &mut probe => break result.unwrap_or((Ok(()), None)),
                 goes_on = node.sleep_unless_stopped(TICK_INTERVAL) => if !goes_on { return },
             }
-            if let Some(is_dead) = hang.tick(device.and_then(completed_writes)) {
+            if let Some(is_dead) = hang.tick(device.and_then(completed_writes), || {
+                busy_disks_sectors(&std::fs::read_to_string("/proc/diskstats").unwrap_or_default())
+            }) {
                 let message =
                     format!("the node's disk is not responding to writes in {}", directory.display());
                 verdict = DiskVerdict { error: Some(DiskError { message, is_dead }), disagreeing_probes: 0 };
@@ -85,12 +87,13 @@ struct Hang {
 
 impl Hang {
     /// Returns `None` while the wait is short, and then whether the disk is dead. A disk that completes other writes is busy.
-    fn tick(&mut self, completed_writes: Option<u64>) -> Option<bool> {
+    fn tick(&mut self, own_writes: Option<u64>, host_progress: impl FnOnce() -> u64) -> Option<bool> {
+        let completed_writes = Some(own_writes.unwrap_or_else(host_progress));
         self.ticks = self.ticks.saturating_add(1);
         if std::mem::replace(&mut self.completed_writes, completed_writes) != completed_writes {
             self.progress_tick = self.ticks;
         }
-        let limit = if completed_writes.is_some() { TICKS_FOR_DEATH } else { TICKS_FOR_DEATH * 2 };
+        let limit = if own_writes.is_some() { TICKS_FOR_DEATH } else { TICKS_FOR_DEATH * 2 };
         (self.ticks >= TICKS_FOR_HANG).then_some(self.ticks - self.progress_tick >= limit)
     }
 }
@@ -100,6 +103,17 @@ fn completed_writes(device: u64) -> Option<u64> {
     let path = format!("/sys/dev/block/{}:{}/stat", rustix::fs::major(device), rustix::fs::minor(device));
     // The seventh field counts the written sectors. Unlike the number of writes, it omits empty flushes.
     std::fs::read_to_string(path).ok()?.split_whitespace().nth(6)?.parse().ok()
+}
+
+/// Sums the transferred sectors of the devices with requests in flight. It stands in for [`completed_writes`]: a hung device
+/// adds a constant, an idle one nothing, and a busy one changes the sum.
+fn busy_disks_sectors(diskstats: &str) -> u64 {
+    let sectors = |line: &str| {
+        let field = |index| line.split_whitespace().nth(index)?.parse::<u64>().ok();
+        let (read, written, in_flight) = (field(5)?, field(9)?, field(11)?);
+        (in_flight > 0).then_some(read.wrapping_add(written))
+    };
+    diskstats.lines().filter_map(sectors).fold(0, u64::wrapping_add)
 }
 
 #[derive(Debug, Default)]
@@ -157,11 +171,29 @@ mod tests {
     fn a_disk_that_completes_other_writes_is_not_dead() {
         let ticks_to_death = |writes: fn(u64) -> Option<u64>| {
             let mut hang = Hang::default();
-            (1..600).find(|tick| hang.tick(writes(*tick)) == Some(true))
+            (1..600).find(|tick| hang.tick(writes(*tick), || 0) == Some(true))
         };
         assert_eq!(ticks_to_death(|_| Some(7)), Some(16));
-        assert_eq!(ticks_to_death(|_| None), Some(30));
+        assert_eq!(ticks_to_death(|_| None), Some(31));
         assert_eq!(ticks_to_death(|tick| Some(tick / 10)), None);
+    }
+
+    #[test]
+    fn a_file_system_without_its_own_device_is_not_dead_while_a_disk_is_busy() {
+        // The system disk completes a log write now and then. The second disk is busy, hung, or idle under a frozen file system.
+        for (speed, in_flight, expected) in [(1, 32, None), (0, 32, Some(31)), (0, 0, Some(31))] {
+            let stats = |tick: u64| {
+                format!(
+                    "8 0 sda 1 0 8 0 {tick} 0 {tick} 0 0 0 0\n8 16 sdb 1 0 8 0 1 0 {} 0 {in_flight} 0 0",
+                    tick * speed
+                )
+            };
+            let mut hang = Hang::default();
+            assert_eq!(
+                (1..600).find(|it| hang.tick(None, || busy_disks_sectors(&stats(*it))) == Some(true)),
+                expected
+            );
+        }
     }
 
     #[test]
