@@ -16,7 +16,8 @@ pub fn translate(top: &str, volume: &str) -> Result<Stack, String> {
     );
     let files = MemoryFiles([("/app/compose.yaml".to_owned(), text)].into());
     let project = open(&request(), &files).map_err(|error| error.to_string())?;
-    Stack::new(&project, &|_: &str, _: bool| LocalPathKind::Missing).map_err(|error| error.to_string())
+    Stack::new(&project, &|_: &str, _: bool| LocalPathKind::Missing)
+        .map_err(|error| format!("{error}; {}", error.advice.as_deref().unwrap_or_default()))
 }
 
 #[test]

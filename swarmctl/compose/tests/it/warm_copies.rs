@@ -20,10 +20,10 @@ fn a_volume_inherits_or_overrides_the_number_of_copies() {
 #[test]
 fn errors_name_the_key() {
     for (top, volume, expected) in [
-        ("warm_copies: true", "", ["x-swarm.warm_copies", "invalid value"]),
-        ("warm_copies: 4", "", ["x-swarm.warm_copies", "invalid value"]),
-        ("max_lag: 14s", "", ["x-swarm.max_lag", "invalid value"]),
-        ("", "x-swarm: {warm_copies: -1}", ["volumes.aa.x-swarm.warm_copies", "invalid value"]),
+        ("warm_copies: true", "", ["x-swarm.warm_copies", "between 0 and 3"]),
+        ("warm_copies: 4", "", ["x-swarm.warm_copies", "between 0 and 3"]),
+        ("max_lag: 14s", "", ["x-swarm.max_lag", "between 15s and 24h"]),
+        ("", "x-swarm: {warm_copies: -1}", ["volumes.aa.x-swarm.warm_copies", "between 0 and 3"]),
         ("", "external: true, x-swarm: {warm_copies: 1}", ["volumes.aa.x-swarm.warm_copies", "external"]),
     ] {
         let error = translate(&format!("x-swarm: {{{top}}}"), volume).unwrap_err();
