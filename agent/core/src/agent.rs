@@ -208,6 +208,7 @@ impl AgentCore {
             Event::DiskChecked { shortage } => self.on_disk_checked(now, shortage),
             Event::Progress { task, message } => self.report_progress(task, message),
             Event::CopyProgressed { key, progress } => self.record_copy_progress(&key, progress),
+            Event::SnapshotStarting { key, at } => self.record_snapshot_start(&key, at),
             Event::WarmCopyProgressed { key, state } => self.record_warm_copy_state(&key, state),
             Event::MoveEnded { key, result } => self.on_move_ended(now, &key, result),
             Event::VolumeDeleted { volume, result } => self.on_volume_deleted(volume, result),

@@ -259,6 +259,8 @@ pub struct Refresh {
     pub last_pause: Duration,
     /// The reason why the copy is not being updated, for operators. Empty if it is.
     pub problem: String,
+    /// No task has mounted the group's volumes since the snapshot with this [`SnapshotVersion::at`] began.
+    pub unmounted_since: Option<Timestamp>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -68,6 +68,11 @@ impl World {
         let Some(other) = other else {
             return self.finish_transfer(host, &key, Err(transient_failure("connection refused")));
         };
+        let event = Event::SnapshotStarting { key: key.clone(), at: self.now };
+        self.schedule(
+            Duration::ZERO,
+            SimEvent::HostEvent { host, incarnation: self.hosts[host].incarnation, event },
+        );
         for (key, epoch) in group {
             let Some(content) = self.hosts[host].runtime.volumes.get(&key.volume).copied() else { continue };
             let snapshot = SnapshotVersion { epoch, at: self.now };

@@ -20,6 +20,8 @@ use crate::table_version::VersionTracker;
 use crate::task::{TaskEntry, TaskPhase};
 use crate::timers::Timer;
 
+mod final_snapshots;
+
 /// The longest retry delay for replication to a volume's standby copy, which is retried forever.
 const MAX_WARM_COPY_BACKOFF: Duration = Duration::from_secs(4);
 
@@ -59,6 +61,8 @@ struct VolumeMove {
     /// When replicating to a standby copy, the managers' instruction that started the current operation.
     warm_copy_order: Option<MoveOrder>,
     warm_copy_state: Option<MoveState>,
+    /// See [`Refresh::unmounted_since`].
+    unmounted_since: Option<Timestamp>,
 }
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -90,7 +94,11 @@ impl VolumeMove {
 
     fn state(&self, order: &MoveOrder) -> MoveState {
         if let (Some(reached), None) = (&self.warm_copy_state, &self.outcome) {
-            return reached.clone();
+            let mut state = reached.clone();
+            if let MoveState::Refreshing(refresh) = &mut state {
+                refresh.unmounted_since = self.unmounted_since;
+            }
+            return state;
         }
         match (order, &self.outcome) {
             (MoveOrder::Receive { .. }, _) => MoveState::Receiving,
@@ -407,6 +415,7 @@ impl AgentCore {
     }
 
     pub(super) fn report_volumes(&mut self, effects: &mut Vec<Effect>) {
+        self.withdraw_final_snapshots();
         let deleted = std::mem::take(&mut self.volumes.deleted);
         // A manager that misses the confirmation requests the deletion again.
         let Some(session) = self.dialer.active_session() else { return };

@@ -146,6 +146,11 @@ pub enum Event {
         key: MoveKey,
         progress: CopyProgress,
     },
+    /// [`Operation::RefreshCopy`] is about to read the snapshot that it will date `at`.
+    SnapshotStarting {
+        key: MoveKey,
+        at: swarm_model::Timestamp,
+    },
     /// The progress of [`Operation::HoldCopy`] or [`Operation::RefreshCopy`].
     WarmCopyProgressed {
         key: MoveKey,

@@ -96,9 +96,7 @@ fn is_stranded(
         OnNodeLoss::Warm => {
             let group = store.copy_group_of(service)?;
             // A restart of the standby's agent must not renew the lease.
-            let works = |it: &NodeId| {
-                !observed.fleet.lacks_leases(*it) && !observed.failovers.dead_disks.contains_key(it)
-            };
+            let works = |it: &NodeId| observed.may_take_over(*it);
             // Nothing can start on a dead container disk, so the group leaves it once one of its tasks has to.
             let mut tasks = group.services(store).flat_map(|it| store.tasks_of_service(it.id));
             let must_start =

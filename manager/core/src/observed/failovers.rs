@@ -147,7 +147,7 @@ impl ObservedState {
         let stated = group.volumes().filter_map(|it| Some(it.warm_group.as_ref()?.max_lag)).min();
         let for_disk = group
             .owner()
-            .is_some_and(|it| !self.fleet.lacks_leases(it) && self.failovers.has_lost_volumes(it));
+            .is_some_and(|it| !self.fleet.lacks_leases(it) && self.failovers.half_dead_nodes.contains(&it));
         if let Some(limit) =
             stated.or(for_disk.then_some(WarmGroup::DEFAULT_MAX_LAG)).filter(|it| standby.lag > *it)
         {
@@ -181,11 +181,14 @@ impl ObservedState {
             && !self.fleet.lacks_leases(node)
     }
 
+    /// This stays true while the node's agent restarts.
+    pub fn may_take_over(&self, node: NodeId) -> bool {
+        !self.fleet.lacks_leases(node) && !self.failovers.dead_disks.contains_key(&node)
+    }
+
     /// Whether a reachable node has yet to report the age of a copy, which may be the newest.
     pub fn awaits_copy_report(&self, group: &CopyGroup<'_>) -> bool {
-        let works =
-            |node: &NodeId| !self.fleet.lacks_leases(*node) && !self.failovers.dead_disks.contains_key(node);
-        group.copy_nodes().into_iter().filter(works).any(|node| {
+        group.copy_nodes().into_iter().filter(|it| self.may_take_over(*it)).any(|node| {
             group.copies_on(node).any(|(it, id)| {
                 !matches!(self.volumes.move_state(node, id, &it.name), Some(MoveState::HasCopy(_)))
             })

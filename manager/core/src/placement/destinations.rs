@@ -55,6 +55,8 @@ struct NodeLoad {
     generic_resources: BTreeMap<String, GenericDemand>,
     host_ports: BTreeSet<HostPort>,
     disk_bytes: u64,
+    /// The stacks whose grouped volumes are planned for the node.
+    warm_groups: BTreeSet<String>,
 }
 
 impl NodeLoad {
@@ -62,6 +64,7 @@ impl NodeLoad {
         self.resources = self.resources.saturating_add(other.resources);
         self.add_generic_resources(&other.generic_resources);
         self.host_ports.extend(&other.host_ports);
+        self.warm_groups.extend(other.warm_groups.iter().cloned());
         self.disk_bytes = self.disk_bytes.saturating_add(other.disk_bytes);
     }
 
@@ -330,6 +333,10 @@ impl<'a> MovePlanner<'a> {
     fn required_load(&self, volumes: &BTreeSet<String>, from: NodeId) -> NodeLoad {
         let sizes = volumes.iter().filter_map(|name| self.volumes.size(from, name));
         let mut needs = NodeLoad { disk_bytes: sizes.map(|size| size.bytes).sum(), ..NodeLoad::default() };
+        needs.warm_groups = self
+            .stored_volumes(volumes)
+            .filter_map(|it| Some(it.warm_group.as_ref()?.stack.clone()))
+            .collect();
         for service in self.affected_services(volumes) {
             for _ in 0..service.replicas() {
                 needs.add_task(service, service.revision);
@@ -390,10 +397,26 @@ impl<'a> MovePlanner<'a> {
         }
         self.check_source(volumes, from)?;
         self.check_no_data_left(volumes, false)?;
-        let others = self.store.nodes().filter(|node| node.id != from);
-        let to = self.node_with_most_space(volumes, needs, others, loads, false)?;
+        let others = || self.store.nodes().filter(|node| node.id != from);
+        let (group, members) = (self.warm_group_nodes(needs, loads), self.member_nodes(volumes));
+        let with_group = others().filter(|it| group.contains(&it.id) && !members.contains(&it.id));
+        let to = self
+            .node_with_most_space(volumes, needs, with_group, loads, false)
+            .or_else(|_| self.node_with_most_space(volumes, needs, others(), loads, false))?;
         loads.entry(to).or_default().add(needs);
         Ok(to)
+    }
+
+    /// Returns the nodes that have or will get other volumes of the same groups. Only volumes on one node share snapshots.
+    fn warm_group_nodes(&self, needs: &NodeLoad, loads: &BTreeMap<NodeId, NodeLoad>) -> BTreeSet<NodeId> {
+        let warm = self.stored_volumes(&self.volumes.with_warm_copies);
+        let stored =
+            warm.filter(|it| it.warm_group.as_ref().is_some_and(|it| needs.warm_groups.contains(&it.stack)));
+        let planned = loads
+            .iter()
+            .filter(|(_, it)| !it.warm_groups.is_disjoint(&needs.warm_groups))
+            .map(|(node, _)| *node);
+        stored.filter_map(|it| it.moving.as_ref().map(|it| it.to).or(it.owner.node)).chain(planned).collect()
     }
 
     /// Chooses a node for another standby copy of a group, on which its tasks could run after a failover. A node that has

@@ -15,7 +15,7 @@ use crate::v1::move_report::{Empty, Holds, State};
 messages! {
     SnapshotVersion as move_report::Holds { epoch, at }
     Refresh as move_report::Refreshes {
-        last_pause as pause_micros,
+        last_pause as pause_micros, unmounted_since,
         problem: max_bytes(AgentMessage::MAX_REASON_BYTES, "length in bytes of a volume copy's error"),
     }
     CopyProgress |it| {

@@ -29,7 +29,8 @@ pub async fn print_plan(client: &Client, node: &str) -> Result<()> {
     if !planned_moves.is_empty() {
         eprintln!(
             "Moving volumes off {node} one at a time while their services run. Each service is then \
-             down for its restart plus at most 10 s for the final sync:\n{}",
+             down for its restart plus at most 10 s for the final sync. The destinations are a \
+             forecast, because each is chosen by the free space when its move begins:\n{}",
             planned_moves.join("\n")
         );
     }

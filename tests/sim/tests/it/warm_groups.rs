@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use swarm_manager_core::api::{DeployStack, RelocateService, StackSpec};
 use swarm_model::{
-    AgentMessage, FaultScope, HealthReport, MoveKey, MoveState, NodeCheck, NodeFault, NodeId, OnNodeLoss,
-    SnapshotVersion, StackState, SystemFields, WarmGroup,
+    AgentMessage, Availability, FaultScope, HealthReport, MoveKey, MoveState, NodeCheck, NodeFault, NodeId,
+    OnNodeLoss, Refresh, ShutdownNotice, SnapshotVersion, StackState, SystemFields, WarmGroup,
 };
 use swarm_sim::script::TestWorld;
 use swarm_sim::script::specs::{NEVER_COPIED, constraint, deploy_request, with_volumes};
@@ -122,24 +122,74 @@ fn one_service_can_leave_without_harming_the_rest_of_its_group() {
     }
 }
 
-#[test]
-fn a_group_leaves_a_dead_container_disk_once_a_task_has_to_start() {
+fn report_copy(world: &mut TestWorld, sender: NodeId, standby: NodeId, state: MoveState) {
+    let key = MoveKey { id: volume(world, "data").volume.copies[&standby].id, volume: "data".to_owned() };
+    world.send_from_agent(world.host_of(sender), AgentMessage::Moves([(key, state)].into()));
+}
+
+fn database(max_lag: Option<Duration>) -> StackSpec {
     let mut spec = shop(&[with_volumes("db", 1, &["data"])]);
-    (spec.volumes[0].warm_copies, spec.volumes[0].max_lag) = (1, Some(WarmGroup::DEFAULT_MAX_LAG));
-    let (mut world, owner, standby) = protected(&spec);
-    let scopes = [FaultScope::DeadDisk { has_containers: true, has_volumes: false }, FaultScope::NewTasks];
-    let faults =
-        scopes.map(|scope| NodeFault { check: NodeCheck::Disk, scope, detail: "read-only".to_owned() });
-    let report = HealthReport { faults: faults.into(), clock: world.now() };
-    world.send_from_agent(world.host_of(owner), AgentMessage::Health(report));
-    let key =
-        MoveKey { id: volume(&mut world, "data").volume.copies[&standby].id, volume: "data".to_owned() };
-    let state = MoveState::HasCopy(Some(SnapshotVersion { epoch: 1, at: world.now() }));
-    world.send_from_agent(world.host_of(standby), AgentMessage::Moves([(key, state)].into()));
-    world.run_for(Duration::from_secs(30));
-    assert_eq!(world.hosts("db"), [owner].into());
-    world.exit_first_task("db", 1);
-    world.run_until("the failover", |world| world.hosts("db") == [standby].into());
+    (spec.volumes[0].warm_copies, spec.volumes[0].max_lag) = (1, max_lag);
+    spec.services[0].on_node_loss = Some(OnNodeLoss::Warm);
+    spec
+}
+
+#[test]
+fn a_volume_leaves_a_dead_container_disk_once_a_task_has_to_start_and_its_copy_is_recent() {
+    for max_lag in [Some(WarmGroup::DEFAULT_MAX_LAG), None] {
+        let (mut world, owner, standby) = protected(&database(max_lag));
+        let refresh = |world: &mut TestWorld| {
+            let state = MoveState::HasCopy(Some(SnapshotVersion { epoch: 1, at: world.now() }));
+            report_copy(world, standby, standby, state);
+        };
+        let scopes =
+            [FaultScope::DeadDisk { has_containers: true, has_volumes: false }, FaultScope::NewTasks];
+        let faults =
+            scopes.map(|scope| NodeFault { check: NodeCheck::Disk, scope, detail: "read-only".to_owned() });
+        let report = HealthReport { faults: faults.into(), clock: world.now() };
+        world.send_from_agent(world.host_of(owner), AgentMessage::Health(report));
+        refresh(&mut world);
+        world.run_for(Duration::from_secs(70));
+        assert_eq!(world.hosts("db"), [owner].into());
+        world.exit_first_task("db", 1);
+        world.run_for(Duration::from_secs(40));
+        assert_eq!(volume(&mut world, "data").volume.owner.node, Some(owner), "{max_lag:?}");
+        refresh(&mut world);
+        world.run_until("the failover", |world| world.hosts("db") == [standby].into());
+    }
+}
+
+#[test]
+fn a_handover_waits_for_the_snapshot_that_the_owner_confirms_whatever_its_clock() {
+    let (mut world, owner, standby) = protected(&database(Some(WarmGroup::DEFAULT_MAX_LAG)));
+    let (epoch, ahead) =
+        (volume(&mut world, "data").volume.owner.epoch, world.now() + Duration::from_mins(5));
+    let snapshot = |at| MoveState::HasCopy(Some(SnapshotVersion { epoch, at }));
+    let last = ahead + Duration::from_secs(5);
+    world.notify_shutdown(world.host_of(owner), Some(ShutdownNotice::Shutdown));
+    world.run_until("the task has stopped", |world| world.running("db").is_empty());
+    world.run_for(Duration::from_secs(2));
+    let confirmation = MoveState::Refreshing(Refresh { unmounted_since: Some(last), ..Refresh::default() });
+    for (sender, state, expected) in
+        [(standby, snapshot(ahead), owner), (owner, confirmation, owner), (standby, snapshot(last), standby)]
+    {
+        report_copy(&mut world, sender, standby, state);
+        world.run_for(Duration::from_secs(3));
+        assert_eq!(volume(&mut world, "data").volume.owner.node, Some(expected));
+    }
+}
+
+#[test]
+fn a_drain_keeps_a_group_on_one_node() {
+    for choice in 0..3 {
+        let (mut world, owner, _) = protected(&stack([Some(1); 3]));
+        let first = world.nodes().iter().map(|it| it.node.id).filter(|it| *it != owner).nth(choice).unwrap();
+        world.command(move_to("files", first)).unwrap();
+        world.wait_running_elsewhere("app", 1, owner);
+        world.set_availability(owner, Availability::DrainWithData);
+        world.wait_running_elsewhere("db", 1, owner);
+        assert_eq!(world.hosts("db"), [first].into());
+    }
 }
 
 #[test]

@@ -97,7 +97,7 @@ impl Replicator {
         while !self.transfer.cancel.is_cancelled() {
             let started_at = Instant::now();
             let (last_pause, problem) = self.send_snapshot(members)?;
-            let state = MoveState::Refreshing(Refresh { last_pause, problem });
+            let state = MoveState::Refreshing(Refresh { last_pause, problem, ..Refresh::default() });
             self.storage.node.events.post_or_drop(Event::WarmCopyProgressed { key: self.key.clone(), state });
             let is_traced = members.iter().all(|it| *it.sender.detection_method() == DetectionMethod::Trace);
             let reading = if is_traced { Duration::ZERO } else { started_at.elapsed() };
@@ -142,7 +142,9 @@ impl Replicator {
         if read > MAX_PAUSE {
             return Ok((Duration::ZERO, describe(PauseFailure::TooLong(MAX_PAUSE))));
         }
-        let (at_micros, count) = (self.next_snapshot_time()?.as_micros(), members.len());
+        let at = self.next_snapshot_time()?;
+        self.storage.node.events.post_or_drop(Event::SnapshotStarting { key: self.key.clone(), at });
+        let (at_micros, count) = (at.as_micros(), members.len());
         let volumes: Vec<String> = members.iter().map(|it| it.volume.clone()).collect();
         let mut collected = Ok(());
         let mut collect = || collected = in_parallel(members, |it| it.sender.run_frozen_round()).map(drop);

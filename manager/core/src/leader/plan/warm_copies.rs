@@ -5,7 +5,8 @@
 //! node's data. A node that shuts down hands a stack's volumes over once their copy has every write.
 
 use swarm_model::{
-    Availability, Failover, MoveState, NodeId, NodeState, OnNodeLoss, Refresh, Timestamp, Volume, WarmGroup,
+    Availability, Failover, MoveState, NodeId, NodeState, OnNodeLoss, Refresh, SnapshotVersion, Timestamp,
+    Volume, WarmGroup,
 };
 
 use super::PlanDraft;
@@ -93,22 +94,20 @@ fn next_copy_step<'a>(
     group.copies_on(node).map(|(it, _)| Action::DropCopy { volume: it.name.clone(), node }).collect()
 }
 
-/// Whether the copy was made after the last task on the owner had ended.
-fn has_all_writes<'a>(
-    standby: &Standby,
-    group: &CopyGroup<'a>,
-    observed: &ObservedState,
-    store: &'a Store,
-) -> bool {
-    let Some(owner) = group.owner() else { return false };
-    let tasks = group.services(store).flat_map(|it| store.tasks_of_service(it.id));
-    let ends = tasks.filter(|it| it.node == Some(owner)).filter_map(|it| Some(it.outcome.as_ref()?.at));
-    // Finished tasks may have been pruned, so the copy must also be newer than their replacements.
-    let starts = group.services(store).flat_map(|it| store.tasks_of_service(it.id)).map(|it| it.created_at);
-    ends.chain(starts).all(|at| at < standby.copied_at)
-        && !group
-            .volumes()
-            .any(|it| store.is_mounted_on(owner, &it.name) || observed.volumes.may_be_outdated(it))
+/// Whether the owner confirms that no task has mounted the volumes since the copy's snapshot.
+fn has_all_writes(standby: &Standby, group: &CopyGroup<'_>, observed: &ObservedState, store: &Store) -> bool {
+    let (Some(owner), volumes) = (group.owner(), &observed.volumes) else { return false };
+    group.copies_on(standby.node).all(|(volume, id)| {
+        let Some(MoveState::Refreshing(Refresh { unmounted_since: Some(at), .. })) =
+            volumes.move_state(owner, id, &volume.name)
+        else {
+            return false;
+        };
+        volumes.copy_snapshot(volume, standby.node, id)
+            >= Some(SnapshotVersion { epoch: volume.owner.epoch, at: *at })
+            && !store.is_mounted_on(owner, &volume.name)
+            && !volumes.may_be_outdated(volume)
+    })
 }
 
 fn fail_over(

@@ -327,7 +327,7 @@ impl LeaderView<'_> {
         let view = |(node, id): (NodeId, u64)| {
             let state = |node| self.observed.volumes.move_state(node, id, &volume.name);
             let (last_pause, problem) = match volume.owner.node.and_then(state) {
-                Some(MoveState::Refreshing(Refresh { last_pause, problem })) => {
+                Some(MoveState::Refreshing(Refresh { last_pause, problem, .. })) => {
                     (*last_pause, problem.clone())
                 }
                 Some(MoveState::Copying(CopyProgress { total_bytes: total @ 1.., done_bytes, .. })) => (
