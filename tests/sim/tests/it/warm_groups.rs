@@ -149,11 +149,13 @@ fn a_volume_leaves_a_dead_container_disk_once_a_task_has_to_start_and_its_copy_i
         let report = HealthReport { faults: faults.into(), clock: world.now() };
         world.send_from_agent(world.host_of(owner), AgentMessage::Health(report));
         refresh(&mut world);
-        world.run_for(Duration::from_secs(70));
+        // The scripted standby reports one more snapshot, when its orders are repeated after a minute.
+        world.run_for(Duration::from_secs(140));
         assert_eq!(world.hosts("db"), [owner].into());
         world.exit_first_task("db", 1);
         world.run_for(Duration::from_secs(40));
-        assert_eq!(volume(&mut world, "data").volume.owner.node, Some(owner), "{max_lag:?}");
+        let data = volume(&mut world, "data").volume;
+        assert_eq!(data.owner.node, Some(owner), "{max_lag:?}: {:?}", data.failover);
         refresh(&mut world);
         world.run_until("the failover", |world| world.hosts("db") == [standby].into());
     }
@@ -181,8 +183,11 @@ fn a_handover_waits_for_the_snapshot_that_the_owner_confirms_whatever_its_clock(
 
 #[test]
 fn a_drain_keeps_a_group_on_one_node() {
+    let mut spec = stack([Some(1); 3]);
+    // Services with one image could be members of a database, which a drain keeps apart.
+    spec.services[1].task.container.image.name = "app".to_owned();
     for choice in 0..3 {
-        let (mut world, owner, _) = protected(&stack([Some(1); 3]));
+        let (mut world, owner, _) = protected(&spec);
         let first = world.nodes().iter().map(|it| it.node.id).filter(|it| *it != owner).nth(choice).unwrap();
         world.command(move_to("files", first)).unwrap();
         world.wait_running_elsewhere("app", 1, owner);
