@@ -63,5 +63,12 @@ fn a_stacks_volumes_leave_a_dead_disk_together_and_clients_reconnect() {
     cluster.disk(owner).recover().unwrap();
     cluster.restart(owner);
     cluster.wait_output(1, "status", |it| it.code == 0);
+
+    // A shutdown hands the data back with every row.
+    cluster.wait_output(1, "capacity", |it| it.stdout.contains("shop_db fails over to its warm copy"));
+    cluster.shut_down_host(standby);
+    let rows = fs::metadata(cluster.data(standby).join("volumes/shop_data/rows")).unwrap().len();
+    cluster.wait_output(1, "exec shop_db cat /found", |it| it.stdout.starts_with(&format!("{rows}\n")));
+    cluster.restart(standby);
     cluster.finish();
 }
