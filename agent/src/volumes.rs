@@ -4,7 +4,7 @@
 pub(crate) mod archive;
 mod directory;
 mod disk_identity;
-mod host_identity;
+pub(crate) mod host_identity;
 pub(crate) mod host_path;
 mod locks;
 pub(crate) mod replace;

@@ -52,6 +52,7 @@ async fn perform(operations: Operations, records: Arc<CertificateRecords>, work:
         Work::BackUpVolume { volume, schedule, group } => {
             operations.back_up_volume(volume, schedule, *group).await
         }
+        Work::Restore { run, may_be_repeated } => operations.continue_restore(run, *may_be_repeated).await,
         Work::Certify(view) => {
             run_attempt(&records, view.clone()).await;
             WorkResult::Done

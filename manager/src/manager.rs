@@ -220,6 +220,7 @@ impl Manager {
             images,
             logs: LogBroker::new(engine.clone()),
             task_streams: TaskStreams::default(),
+            restores: Arc::default(),
             usage: UsageStore::default(),
             traffic: TrafficStore::default(),
             authority: ClusterAuthority::new(engine.clone(), peers.clone()),

@@ -9,6 +9,7 @@ mod events;
 
 mod images;
 pub mod permissions;
+mod restore_keys;
 mod services;
 mod stacks;
 mod task_access;
@@ -46,6 +47,7 @@ pub struct Operations {
     pub images: Images,
     pub logs: LogBroker,
     pub task_streams: TaskStreams,
+    pub restores: restore_keys::RestoreMemory,
     pub usage: UsageStore,
     pub traffic: TrafficStore,
     pub authority: ClusterAuthority,

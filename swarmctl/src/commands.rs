@@ -33,6 +33,7 @@ mod prune;
 mod recovery;
 mod registry;
 mod relocate;
+mod restore;
 mod route;
 mod run;
 mod service;

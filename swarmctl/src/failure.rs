@@ -100,6 +100,10 @@ impl Failure {
         [self.message.clone()].into_iter().chain(why).chain(self.hint.clone()).collect()
     }
 
+    pub fn has_hint(&self) -> bool {
+        self.hint.is_some()
+    }
+
     pub fn is_broken_pipe(&self) -> bool {
         self.code == FailureCode::BrokenPipe
     }

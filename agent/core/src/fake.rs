@@ -272,6 +272,7 @@ pub fn test_assignment(task: TaskId, desired: swarm_model::DesiredState) -> swar
         expected_ports: [].into(),
         keeps_files: false,
         can_sleep: false,
+        is_wake: false,
         settings_version: 0,
     }
 }

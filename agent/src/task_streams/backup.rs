@@ -24,6 +24,7 @@ use super::{StreamContext, StreamHalves, reject, send_message};
 use crate::container::command_arguments;
 use crate::executor::run_command;
 use crate::node_health::data::describe;
+use crate::volumes::host_identity::has_files;
 use crate::volumes::host_path::ReadableVolume;
 use crate::volumes::replace::Content;
 use crate::volumes::{MAX_COUNTED_FILES, VolumeStore, archive};
@@ -32,6 +33,8 @@ use crate::volumes::{MAX_COUNTED_FILES, VolumeStore, archive};
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The maximum number of archive chunks that are queued between the packing thread and the worker process.
 const MAX_QUEUED_CHUNKS: usize = 16;
+/// The search for a file is limited, so a larger volume never counts as empty.
+const MAX_EMPTY_BYTES: u64 = 1 << 20;
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
 type Outbound = mpsc::Sender<wire::FromTask>;
@@ -65,9 +68,16 @@ pub async fn back_up(
         let wire::BackUpVolume { keep: last, keep_daily: daily, keep_weekly: weekly, recipients, .. } =
             request;
         let retention = (last > 0).then_some(Retention { last, daily, weekly });
-        let expected_bytes = count_bytes(volume.clone()).await?;
+        let (expected_bytes, is_empty) = measure(volume.clone()).await?;
         let (at_micros, is_incomplete) = (group.at_micros, member.is_incomplete());
-        let task = BackupOperation::Put { at_micros, retention, recipients, expected_bytes, is_incomplete };
+        let task = BackupOperation::Put {
+            at_micros,
+            retention,
+            recipients,
+            expected_bytes,
+            is_incomplete,
+            is_empty,
+        };
         let job = Job { destination: backup_destination(node, request.place)?, name, task };
         let progress = ProgressReporter::new(expected_bytes, &outbound);
         let (backup, mut undeleted) = upload_archive(node, volume, &job, (group, &member), progress).await?;
@@ -134,10 +144,8 @@ pub async fn list_backups(
     send_started(node, &request.name, &outbound).await;
     let work = async {
         let wire::ListBackups { name, place, may_be_empty, verify, identity, restore_into, .. } = request;
-        if !restore_into.is_empty() {
-            let check = move || data.check(&data.replacement(&restore_into, TrashCause::Restore));
-            tokio::task::spawn_blocking(check).await.map_err(io::Error::other)??;
-        }
+        let check = move || (!restore_into.is_empty()).then(|| data.check_restore(&restore_into)).transpose();
+        let mut trash_space = tokio::task::spawn_blocking(check).await.map_err(io::Error::other)??.flatten();
         let task = match (verify.is_empty(), may_be_empty) {
             (false, _) => BackupOperation::Get { backup: Some(verify), identity },
             (true, false) => BackupOperation::List,
@@ -151,12 +159,14 @@ pub async fn list_backups(
             while let Some(chunk) = worker.next_chunk().await? {
                 progress.add(chunk.len()).await;
             }
+            trash_space.iter_mut().for_each(|it| it.incoming_bytes = progress.progress.done_bytes);
             vec![worker.selected_backup()?]
         } else {
             worker.list().await?
         };
         for backup in backups {
-            send_message(&outbound, TaskReply::Backup(wire_backup(backup))).await;
+            send_message(&outbound, TaskReply::Backup(wire::Backup { trash_space, ..wire_backup(backup) }))
+                .await;
         }
         Ok(())
     };
@@ -228,10 +238,14 @@ async fn run_pre_backup_command(
     }
 }
 
-async fn count_bytes(volume: ReadableVolume) -> io::Result<u64> {
-    let count =
-        move || volume.refresh().and_then(|()| swarm_runtime::stored_bytes(volume.path(), MAX_COUNTED_FILES));
-    Ok(tokio::task::spawn_blocking(count).await.map_err(io::Error::other)??.0)
+/// Returns the volume's size, and whether it has no files.
+async fn measure(volume: ReadableVolume) -> io::Result<(u64, bool)> {
+    let measure = move || {
+        volume.refresh()?;
+        let bytes = swarm_runtime::stored_bytes(volume.path(), MAX_COUNTED_FILES)?.0;
+        Ok((bytes, bytes <= MAX_EMPTY_BYTES && !has_files(volume.path())))
+    };
+    tokio::task::spawn_blocking(measure).await.map_err(io::Error::other)?
 }
 
 /// Returns the new backup, and the reason why older ones could not be deleted.
@@ -356,6 +370,7 @@ fn wire_backup(backup: Backup) -> wire::Backup {
         unverified: backup.is_unverified,
         encrypted: backup.is_encrypted,
         incomplete: backup.is_incomplete,
+        empty: backup.is_empty,
         ..wire::Backup::default()
     }
 }

@@ -1,6 +1,7 @@
 //! The requests that replace a volume's data or use the trash. This module keeps containers away from the data meanwhile.
 
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -16,7 +17,7 @@ use super::volume::{receive_archive, send_result, send_started};
 use super::{StreamContext, StreamHalves, send_message};
 use crate::executor::Executor;
 use crate::volumes::replace::{Content, OldData, Replacement};
-use crate::volumes::trash::{DataLayout, DataLocation, Entry};
+use crate::volumes::trash::{DataLayout, DataLocation, Entry, spare_bytes};
 use crate::volumes::{LockPurpose, MAX_COUNTED_FILES, VolumeStore};
 
 /// After this long, a listing of the trash measures no further entries.
@@ -60,6 +61,21 @@ impl DataAccess {
         check_volume_name(request.volume).map_err(io::Error::other)?;
         request.source.map_or(Ok(()), |it| self.executor.check_disk_mounted(it.path.as_ref()))?;
         self.store()?.check_replacement(request)
+    }
+
+    /// Like [`Self::check`]. Returns `None` if the disk cannot be examined, which does not prevent the restore.
+    pub fn check_restore(&self, volume: &str) -> io::Result<Option<wire::TrashSpace>> {
+        let target = self.check(&self.replacement(volume, TrashCause::Restore))?;
+        let examine = || {
+            Some(wire::TrashSpace {
+                device: target.container().metadata().ok()?.dev(),
+                spare_bytes: spare_bytes(target.container()).ok()?,
+                incoming_bytes: 0,
+                has_data: !target.is_empty().ok()?,
+                is_trash_enabled: self.rules.trash.as_ref().is_some_and(|it| !it.terms.retention.is_zero()),
+            })
+        };
+        Ok(examine())
     }
 
     pub fn replace(

@@ -1,8 +1,8 @@
 //! Records which directory a writable host path is. A service that crashes when its directory is replaced restarts on the
 //! new one, and would otherwise look healthy while backups of that directory push out the good ones.
 //!
-//! Users replace directories on purpose too, so every start that is not an automatic restart accepts the present one.
-//! While nothing runs, a manual backup accepts a replacement that the user has filled.
+//! Users replace directories on purpose too, so every start but an automatic restart or a wake accepts the present one.
+//! While nothing runs, a manual backup or a wake accepts a replacement that the user has filled.
 //! These calls block on the host path.
 
 use std::fs;
@@ -44,6 +44,17 @@ struct Start {
 }
 
 impl VolumeStore {
+    /// Call this before the container starts, because it may fill an empty directory at once.
+    pub(crate) fn accept_filled_paths(&self, task: &Assignment) {
+        for (name, source) in task.volume_sources.iter().filter(|_| task.is_wake) {
+            if self.find_replaced(name, source.path.as_ref()).is_some()
+                && self.is_filled_by_user(name, source.path.as_ref())
+            {
+                self.accept_host_path(name);
+            }
+        }
+    }
+
     /// Call this after a container of the task has started. It ignores errors, so that a full disk stops no task.
     pub(crate) fn record_host_identities(&self, task: &Assignment) {
         for (name, source) in task.volume_sources.iter().filter(|(_, source)| !source.is_file) {
@@ -57,7 +68,11 @@ impl VolumeStore {
                 !it.read_only && matches!(&it.kind, MountKind::Volume { name: own, .. } if own == name)
             };
             let mut record = match self.host_identity(name).filter(|it| it.path == path) {
-                Some(known) if task.earlier_restarts > 0 || known.starts.iter().any(is_repeated) => known,
+                Some(known)
+                    if task.earlier_restarts > 0 || task.is_wake || known.starts.iter().any(is_repeated) =>
+                {
+                    known
+                }
                 Some(known) => HostIdentity { created_nanos, ..known },
                 None if task.spec.container.mounts.iter().any(writes) => {
                     HostIdentity { path, created_nanos, last_used_nanos: None, starts: Vec::new() }
@@ -99,7 +114,7 @@ impl VolumeStore {
     }
 }
 
-fn has_files(root: &Path) -> bool {
+pub(crate) fn has_files(root: &Path) -> bool {
     let mut pending = vec![root.to_owned()];
     for _ in 0..MAX_SEARCHED_DIRECTORIES {
         let Some(directory) = pending.pop() else { break };

@@ -340,10 +340,17 @@ fn read_entry(path: &Path) -> Option<Entry> {
     Some(Entry { key: key.to_owned(), record, phase, since: path.metadata().ok()?.modified().ok()? })
 }
 
-/// Whether the disk of `path` can keep removed data. As in `df`, blocks that are reserved for root do not count.
+/// Whether the disk of `path` can keep removed data.
 pub(crate) fn has_spare_space(path: &Path) -> io::Result<bool> {
+    spare_bytes(path).map(|it| it.is_some())
+}
+
+/// Returns the free space beyond the share that must stay free. As in `df`, blocks that are reserved for root do not count.
+pub(crate) fn spare_bytes(path: &Path) -> io::Result<Option<u64>> {
     let disk = rustix::fs::statvfs(path)?;
     let usable_blocks = disk.f_blocks.saturating_sub(disk.f_bfree).saturating_add(disk.f_bavail);
-    Ok(disk.f_bavail >= usable_blocks / FREE_SPACE_DIVISOR
-        && disk.f_favail >= disk.f_files / FREE_SPACE_DIVISOR)
+    let blocks = disk.f_bavail.checked_sub(usable_blocks / FREE_SPACE_DIVISOR);
+    Ok(blocks
+        .filter(|_| disk.f_favail >= disk.f_files / FREE_SPACE_DIVISOR)
+        .map(|it| it.saturating_mul(disk.f_frsize)))
 }

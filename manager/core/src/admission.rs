@@ -28,6 +28,7 @@ mod proxy_ports;
 pub(crate) mod rebuild;
 pub(crate) mod relocate;
 pub(crate) mod remove_volume;
+pub(crate) mod restore_run;
 pub(crate) mod restore_volume;
 pub(crate) mod rollback;
 mod route_access;

@@ -1,4 +1,4 @@
-//! Schedules the leader's background work: backups, certificates, DNS records, alerts, followed tags and timeouts.
+//! Schedules the leader's background work: backups, restores, certificates, DNS records, alerts, followed tags and timeouts.
 //!
 //! The core decides what starts, what is cancelled and when it is retried. The shell performs each [`Work`] and returns
 //! its result. The shell cancels all work when the leadership changes, and the next leader continues from the store.
@@ -7,6 +7,7 @@ pub mod alerts;
 mod backups;
 mod certificates;
 mod dns_records;
+mod restores;
 mod tags;
 mod timeouts;
 
@@ -14,7 +15,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_model::{BackupSchedule, HostCertificate, ImageRef, Platform, Timestamp};
+use swarm_model::{
+    BackupSchedule, HostCertificate, ImageRef, OldDataOutcome, Platform, RestoreFailure, RestoreRun,
+    Timestamp,
+};
 
 pub use self::backups::BackupGroup;
 pub use self::dns_records::{DnsTarget, DnsUpdate};
@@ -57,6 +61,12 @@ pub enum Work {
     },
     SendAlerts(alerts::AlertBatch),
     UpdateDns(DnsUpdate),
+    /// Performs the next step. After the last, it assigns lost volumes to their new node, or resumes held schedules.
+    /// If the work may have been done before, the step overwrites its own result.
+    Restore {
+        run: Arc<RestoreRun>,
+        may_be_repeated: bool,
+    },
 }
 
 #[derive(Debug)]
@@ -66,6 +76,9 @@ pub enum WorkResult {
         inconsistency: Option<String>,
     },
     BackupFailed(String),
+    Restored(OldDataOutcome),
+    RestoreFailed(RestoreFailure),
+    KeyMissing,
     /// `retry_after` is the CA's interval, or `None` after a failure.
     RenewalPolled {
         retry_after: Option<Duration>,
@@ -132,6 +145,7 @@ pub(crate) struct BackgroundWork {
     backups: backups::Backups,
     certificates: certificates::Certificates,
     dns_records: dns_records::DnsRecords,
+    restores: restores::Restores,
     tags: tags::Tags,
     timeouts: timeouts::Timeouts,
 }
@@ -171,6 +185,7 @@ impl BackgroundWork {
             self.backups.schedule(&mut self.queue, view, now);
             self.certificates.schedule(&mut self.queue, view.store, now);
             self.dns_records.schedule(&mut self.queue, view.observed, view.store, now);
+            self.restores.schedule(&mut self.queue, view, now);
             self.tags.schedule(&mut self.queue, view.store, now);
             self.queue.commands.extend(self.timeouts.expire(view.store, now));
         }
@@ -181,7 +196,7 @@ impl BackgroundWork {
         let commands = &mut self.queue.commands;
         match (&*work, result) {
             (Work::BackUpCluster(_), WorkResult::BackupFailed(reason)) => {
-                commands.push(RecordClusterBackup(Some(reason)).into())
+                commands.push(RecordClusterBackup { failure: Some(reason), missing_images: None }.into())
             }
             (Work::BackUpVolume { volume, .. }, WorkResult::BackedUp { inconsistency }) => {
                 commands.push(RecordBackup { volume: volume.clone(), failure: None, inconsistency }.into());
@@ -196,6 +211,9 @@ impl BackgroundWork {
                 self.dns_records.record_failure(&update.name, reason, blocked_for, now)
             }
             (Work::UpdateDns(update), _) => drop(self.dns_records.failures.remove(&update.name)),
+            (Work::Restore { run, .. }, result) => {
+                commands.extend(self.restores.finish(run, result, now).map(Into::into))
+            }
             (Work::Certify(_), _) => self.certificates.recheck(),
             (Work::PollRenewal(record), WorkResult::RenewalPolled { retry_after, is_due }) => {
                 self.certificates.record_poll(&record.host, retry_after, is_due, now);

@@ -30,6 +30,7 @@ mod quorum;
 mod recent_changes;
 mod recovery;
 mod releases;
+mod restores;
 mod rollbacks;
 mod route_auth;
 mod routes;
@@ -78,6 +79,7 @@ pub(crate) struct OverviewCache {
     is_stale: bool,
     /// The holds at the last refresh. Watchers get no change for them.
     holds: Vec<Arc<swarm_model::VolumeHold>>,
+    restores: Vec<Arc<swarm_model::RestoreRun>>,
     /// When each current problem was first seen, by problem ID, because some problems have no timestamp of origin.
     problem_start_times: BTreeMap<String, Timestamp>,
     latest: Option<CachedOverview>,
@@ -129,7 +131,8 @@ impl OverviewCache {
         }
         self.queried_at = now;
         let holds = std::mem::replace(&mut self.holds, view.store.holds().cloned().collect());
-        self.is_stale |= holds != self.holds;
+        let restores = std::mem::replace(&mut self.restores, view.store.restore_runs().cloned().collect());
+        self.is_stale |= holds != self.holds || restores != self.restores;
         if self.latest.is_none() {
             self.dirty_services.extend(view.store.services().map(|service| service.id));
         }
@@ -188,6 +191,7 @@ impl OverviewCache {
             .chain(of_nodes)
             .chain(cluster::volume_move_activities(view, now))
             .chain(lifecycle::hold_activities(view))
+            .chain(restores::activities(view))
             .collect();
         nodes.sort_by(|a, b| {
             let key = |node: &NodeOverview| (node.view.node.engine.hostname.clone(), node.view.node.id);

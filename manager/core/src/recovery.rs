@@ -181,6 +181,8 @@ impl SalvagedState {
             });
         }
         self.store.cancel_volume_deletions();
+        // These restores may have finished since, and would then overwrite newer data.
+        self.store.remove_restores(|_| true);
         self.store.extend_previews(now);
         self.store.mark_all_written();
         let own = self.store.node(id).filter(|node| node.spec.role == NodeRole::Manager);
@@ -239,7 +241,8 @@ impl SalvagedState {
         let mut node = self.new_manager_node(new, now)?;
         node.spec.availability = Availability::Pause;
         let former_nodes = self.nodes().map(|node| Node::clone(node)).collect();
-        let rebuild = Rebuild { started_at: now, backup_at, former_nodes, replacements: [].into() };
+        let rebuild =
+            Rebuild { started_at: now, backup_at, former_nodes, replacements: [].into(), holds_jobs: false };
         // No older node remains, so the format can be raised at once.
         let mut actions = vec![
             Action::RaiseFormat { to: STATE_FORMAT },

@@ -1,8 +1,9 @@
 //! Selects the image content for a cluster backup: everything that an image name, a service or a rollback refers to.
 
+use std::io::{self, BufRead, BufReader};
 use std::sync::Arc;
 
-use swarm_image::{ContentStore, Digest};
+use swarm_image::{ContentStore, Digest, Hasher};
 use swarm_manager_core::api::StateCapture;
 use swarm_proto::v1;
 use tokio::sync::OwnedRwLockReadGuard;
@@ -21,7 +22,31 @@ pub struct ImageSnapshot {
     _gc_guard: OwnedRwLockReadGuard<()>,
 }
 
+fn is_damaged(content: &ContentStore, digest: &Digest) -> io::Result<bool> {
+    let (mut file, mut hash) =
+        (BufReader::new(std::fs::File::open(content.path(digest))?), Hasher::default());
+    while !file.fill_buf()?.is_empty() {
+        hash.update(file.buffer());
+        file.consume(file.buffer().len());
+    }
+    Ok(hash.finish() != *digest)
+}
+
 impl Images {
+    /// If `error` names a damaged blob, checks all blobs and removes the damaged ones. Returns whether it removed any.
+    pub async fn discard_damaged_blobs(&self, error: &str) -> bool {
+        let (content, error) = (self.0.content.clone(), error.to_owned());
+        let discard = move || {
+            let blobs = content.list().unwrap_or_default();
+            let is_bad = |it: &&Digest| is_damaged(&content, it).unwrap_or(false);
+            let digests = || blobs.iter().map(|it| &it.0);
+            let removed = digests().filter(is_bad).filter(|it| content.remove(it).is_ok());
+            let removed = removed.inspect(|digest| tracing::warn!(%digest, "removed a damaged image blob"));
+            digests().any(|it| error.contains(&it.to_string()) && is_bad(&it)) && removed.count() > 0
+        };
+        tokio::task::spawn_blocking(discard).await.unwrap_or(false)
+    }
+
     /// Fetches missing content from other managers first. The summary lists the images that no manager has completely.
     pub async fn snapshot(&self, capture: &StateCapture) -> Result<ImageSnapshot, ImageError> {
         let gc_guard = Arc::clone(&self.0.gc_lock).read_owned().await;

@@ -1,5 +1,7 @@
 //! Prepares the requests for volume backups, restores, exports and imports, which agents carry out.
 
+mod node_request;
+mod restores;
 mod scheduled;
 
 use swarm_manager_core::api::{

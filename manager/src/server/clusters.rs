@@ -228,6 +228,7 @@ impl Clusters for Operations {
             }
             Step::ReplaceNodes => ContinueRebuild::ReplaceNodes,
             Step::Confirm => ContinueRebuild::Confirm,
+            Step::HoldJobs => ContinueRebuild::HoldJobs,
         };
         self.command(by, step).await?;
         self.list_cluster_backups(None).await.map(Response::new)
@@ -236,7 +237,9 @@ impl Clusters for Operations {
     async fn set_backups(&self, request: Request<v1::SetClusterBackupsRequest>) -> Reply<v1::Cluster> {
         let (by, v1::SetClusterBackupsRequest { schedule }) = split_principal(request)?;
         let schedule = match schedule {
-            Some(schedule) => Some(self.cluster_backup_settings(schedule).await?),
+            Some(schedule) => {
+                Some(self.with_missing_images(self.cluster_backup_settings(schedule).await?).await?)
+            }
             None => None,
         };
         Ok(Response::new(views::wire_cluster(

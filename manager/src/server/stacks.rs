@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use swarm_manager_core::api::{
-    ChangeAction, ClientIntent, CreateFile, DeployStack, DeploymentView, GetStack, ListStacks,
-    PreviewRequest, RemoveStack, RollbackStack, StackChange, StackSpec, StackView, VerifyStack, VerifyStep,
+    ChangeAction, ClientIntent, CreateFile, DeployStack, DeploymentView, GetStack, ListSilentCopies,
+    ListStacks, PreviewRequest, RemoveStack, RollbackStack, StackChange, StackSpec, StackView, VerifyStack,
+    VerifyStep,
 };
 use swarm_model::{
     BackupSchedule, FieldChange, FieldValue, FileKind, RevisionOutcome, Stack, StackRevision, legacy_text,
@@ -124,6 +125,14 @@ impl Stacks for Operations {
             }
             Step::CreateVolumes => VerifyStep::CreateVolumes,
             Step::StartServices => VerifyStep::StartServices { ttl: Duration::from_millis(request.ttl_ms) },
+            Step::CheckListeners => {
+                let silent = self.query(&by, ListSilentCopies(request.name)).await?;
+                let warnings = silent
+                    .iter()
+                    .map(|(service, port)| format!("the copy of {service} does not listen on port {port}"))
+                    .collect();
+                return Ok(Response::new(v1::DeployStackResponse { warnings, ..Default::default() }));
+            }
             Step::RecordSuccess => VerifyStep::Record { has_passed: true },
             Step::RecordFailure => VerifyStep::Record { has_passed: false },
         };
@@ -207,10 +216,12 @@ fn wire_stack(view: &StackView) -> v1::Stack {
         failed_service: Some(
             legacy_text::failed_service(&stack.status.message).unwrap_or_default().to_owned(),
         ),
-        verification: stack
-            .verification
-            .as_ref()
-            .map(|it| v1::Verification { at: it.at.as_micros(), has_passed: it.has_passed }),
+        verification: stack.verification.as_ref().map(|it| v1::Verification {
+            at: it.at.as_micros(),
+            has_passed: it.has_passed,
+            lists_volumes: it.volumes.is_some(),
+            volumes: it.volumes.iter().flatten().cloned().collect(),
+        }),
         preview: stack.preview.clone().map(|it| v1::Preview {
             of: it.of,
             name: it.name,

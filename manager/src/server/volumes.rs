@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use swarm_manager_core::api::{
-    AcceptMixedData, CreateVolume, FallbackPlan, FinishRestore, GetAnyVolume, GetVolume, HoldVolumes,
-    ListUnregisteredVolumes, ListVolumes, MountStorage, MoveVolume, PlanFallbackFiles, PlanRestore,
-    RecordBackup, RemoveCopy, RemoveVolume, SetBackups, SetFallbackFiles, SetVolumeHostPath, UpdateHold,
-    UpdateTransientMount, UpdateVolume,
+    AcceptMixedData, CreateVolume, EndRestore, FallbackPlan, FinishRestore, GetAnyVolume, GetFile, GetVolume,
+    HoldVolumes, ListUnregisteredVolumes, ListVolumes, MountStorage, MoveVolume, PlanFallbackFiles,
+    PlanRestore, RecordBackup, RemoveCopy, RemoveVolume, ResumeRestore, SetBackups, SetFallbackFiles,
+    SetVolumeHostPath, UpdateHold, UpdateTransientMount, UpdateVolume,
 };
-use swarm_model::{BackupSchedule, Principal, UndoOptions, VolumeScope, VolumeSpec};
+use swarm_model::{
+    BackupSchedule, FileKind, FirstBackup, Principal, Stack, UndoOptions, VolumeScope, VolumeSpec,
+};
 use swarm_proto::convert::WireField;
 use swarm_proto::v1;
 use swarm_proto::v1::volumes_server::Volumes;
@@ -105,7 +107,7 @@ impl Volumes for Operations {
     }
 
     async fn set_backups(&self, request: Request<v1::SetBackupsRequest>) -> Reply<v1::Volume> {
-        let (by, v1::SetBackupsRequest { name, mut backups }) = split_principal(request)?;
+        let (by, v1::SetBackupsRequest { name, mut backups, is_recovered }) = split_principal(request)?;
         if let Some(new) = backups.as_mut().filter(|it| !it.knows_format_14)
             && let Some(current) = &self.query(&by, GetVolume(name.clone())).await?.volume.backups
         {
@@ -116,8 +118,18 @@ impl Volumes for Operations {
                 new.recipients.clone_from(&current.recipients);
             }
         }
-        let schedule = backups.map(BackupSchedule::try_from).transpose().map_err(from_convert_error)?;
-        let schedule = schedule.map(Box::new);
+        let mut schedule =
+            backups.map(BackupSchedule::try_from).transpose().map_err(from_convert_error)?.map(Box::new);
+        // `down` has removed the secret, so the stack's next deployment takes the schedule over.
+        if let Some(schedule) = schedule.as_mut().filter(|_| is_recovered)
+            && let Some(secret) = schedule.location.secret()
+            && self.query(&by, GetFile(FileKind::Secret, secret.to_owned())).await.is_err()
+        {
+            schedule.declared_by =
+                self.query(&by, GetVolume(name.clone())).await?.volume.labels.get(Stack::LABEL).cloned();
+            (schedule.first_backup, schedule.last_success_at) =
+                (Some(FirstBackup::Unconditional), self.engine.clock().now());
+        }
         let volume = self.command(by, SetBackups { volume: name, schedule }).await?;
         Ok(Response::new(views::wire_volume(&volume)))
     }
@@ -150,6 +162,29 @@ impl Volumes for Operations {
             lost_hostname: plan.from_hostname.unwrap_or_default(),
             left_behind: plan.unrestored_data,
         }))
+    }
+
+    async fn start_restore(&self, request: Request<v1::StartRestoreRequest>) -> Reply<v1::RestoreStatus> {
+        let (by, request) = split_principal(request)?;
+        self.submit_restore(by, request).await.map(Response::new)
+    }
+
+    async fn get_restore(&self, request: Request<v1::RestoreSelector>) -> Reply<v1::RestoreStatus> {
+        let (by, request) = split_principal(request)?;
+        self.restore_status(&by, request.id).await.map(Response::new)
+    }
+
+    async fn resume_restore(&self, request: Request<v1::ResumeRestoreRequest>) -> Reply<v1::RestoreStatus> {
+        let (by, v1::ResumeRestoreRequest { id, identity }) = split_principal(request)?;
+        self.command(by.clone(), ResumeRestore(id.clone())).await?;
+        self.with_local_restore(&id, |it| it.identity = identity);
+        self.restore_status(&by, id).await.map(Response::new)
+    }
+
+    async fn end_restore(&self, request: Request<v1::RestoreSelector>) -> Reply<v1::HoldResponse> {
+        let (by, request) = split_principal(request)?;
+        self.command(by, EndRestore(request.id)).await?;
+        Ok(Response::new(v1::HoldResponse {}))
     }
 
     async fn hold(&self, request: Request<v1::HoldVolumesRequest>) -> Reply<v1::HoldResponse> {

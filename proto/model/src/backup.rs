@@ -153,7 +153,8 @@ pub struct BackupSchedule {
     /// Set when the volume's data is abandoned. No backup is created or deleted until the schedule is set again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_paused: bool,
-    /// The reason why the last complete backup does not show its volume at one instant.
+    /// The reason why the last complete backup does not show its volume at one instant. For the cluster, the images
+    /// that it lacks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inconsistency: Option<String>,
     /// The stack whose Compose files declare the schedule. `None` if an operator set it by hand.

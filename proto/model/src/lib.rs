@@ -58,6 +58,7 @@ mod project_record;
 mod readiness;
 mod rebuild;
 mod resources;
+pub mod restore;
 mod route;
 pub mod route_options;
 mod scope;
@@ -155,8 +156,12 @@ pub use port::{
 pub use preview::{Preview, RestoredPreview};
 pub use project_record::{PathRecord, PathStorage, ProjectRecord};
 pub use readiness::{FailingCheck, PortStatus, ReadinessPolicy, WaivablePorts};
-pub use rebuild::Rebuild;
+pub use rebuild::{BackupContents, ListedVolume, Rebuild};
 pub use resources::{Limits, Resources, format_size};
+pub use restore::run::{
+    NewOwner, OldDataOutcome, RestoreFailure, RestoreFailureKind, RestoreRun, RestoreState, RestoreStep,
+    RestoreTarget,
+};
 pub use route::{
     Cors, ForwardAuth, HostKeys, Hsts, HtpasswdError, MAX_HTPASSWD_BYTES, PasswordHash, ProxyOptions,
     ProxySettings, RateLimit, RedirectTarget, Route, RouteBackend, RouteRules, RouteTls, RoutedService,

@@ -24,6 +24,8 @@ pub enum Lifecycle {
     MovingVolume,
     /// A restore was interrupted after it had replaced only some of its volumes.
     MixedData,
+    /// The scheduled job waits until an operator confirms the cluster's rebuild.
+    AwaitingConfirmation,
 }
 
 /// The facts from outside a service that delay the start of its tasks.
@@ -48,6 +50,7 @@ pub enum SuspensionCause {
     Import,
     MixedData,
     Expired,
+    Rebuild,
 }
 
 impl Lifecycle {
@@ -59,6 +62,7 @@ impl Lifecycle {
             Some(SuspensionCause::Import) => Self::ImportingVolume,
             Some(SuspensionCause::MixedData) => Self::MixedData,
             Some(SuspensionCause::Expired) => Self::Expired,
+            Some(SuspensionCause::Rebuild) => Self::AwaitingConfirmation,
             None if service.is_asleep() => Self::Asleep,
             None if spec.mode.slot_count() == Some(0) => Self::ScaledToZero,
             None if spec.is_held() => Self::Held,
@@ -77,6 +81,7 @@ impl Lifecycle {
             | Self::Expired
             | Self::RestoringVolume
             | Self::ImportingVolume
+            | Self::AwaitingConfirmation
             | Self::MixedData => true,
             Self::Running
             | Self::ScaledToZero
@@ -90,7 +95,12 @@ impl Lifecycle {
     /// Whether no task will start until an operator acts, so that it is useless to wait for one.
     pub fn is_off(self) -> bool {
         match self {
-            Self::Stopped | Self::ScaledToZero | Self::Held | Self::Expired | Self::MixedData => true,
+            Self::Stopped
+            | Self::ScaledToZero
+            | Self::Held
+            | Self::Expired
+            | Self::MixedData
+            | Self::AwaitingConfirmation => true,
             Self::Running
             | Self::Asleep
             | Self::Scheduled
@@ -117,6 +127,7 @@ impl Lifecycle {
             Self::Held => "not started",
             Self::WaitingForDependency => "waiting for a dependency",
             Self::Expired => "expired",
+            Self::AwaitingConfirmation => "held until the rebuild is confirmed",
             Self::RestoringVolume => "stopped for a restore",
             Self::ImportingVolume => "stopped for an import",
             Self::MovingVolume => "waiting for a volume move",

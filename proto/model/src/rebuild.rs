@@ -16,6 +16,9 @@ pub struct Rebuild {
     pub former_nodes: Vec<Node>,
     /// The node that takes the place of each former node.
     pub replacements: BTreeMap<NodeId, NodeId>,
+    /// Whether scheduled jobs wait for the confirmation.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub holds_jobs: bool,
 }
 
 impl Rebuild {
@@ -23,4 +26,27 @@ impl Rebuild {
     pub fn awaits_nodes(&self) -> bool {
         self.replacements.is_empty()
     }
+}
+
+/// What a client needs to know about a stored cluster backup to plan a rebuild. It cannot read the state itself.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupContents {
+    pub volumes: Vec<ListedVolume>,
+    pub scheduled_jobs: Vec<String>,
+    pub missing_images: Vec<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListedVolume {
+    pub name: String,
+    /// See [`crate::restore::plan::VolumeBackups::services`].
+    pub services: Vec<String>,
+    pub is_per_node: bool,
+    /// The location and the interval of its schedule.
+    pub schedule: Option<(String, std::time::Duration)>,
+}
+
+impl BackupContents {
+    /// The name in the backup's archive.
+    pub const FILE: &str = "contents.json";
 }

@@ -299,6 +299,9 @@ pub struct Assignment {
     /// The service may be put to sleep, so the image is kept after the task stops, and a start should be fast.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub can_sleep: bool,
+    /// Whether the task follows a sleep of its service, with no update by an operator in between.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub is_wake: bool,
     /// The service's version if it is a standalone container, whose live settings may change. Otherwise 0. It is not
     /// stored, so a new agent process applies the settings again.
     #[serde(skip)]

@@ -11,6 +11,9 @@ const COPY_SUFFIX: &str = "--verify";
 pub struct Verification {
     pub at: Timestamp,
     pub has_passed: bool,
+    /// The volumes whose backups the copy's services have used. `None` after a failure, and before state format 16.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volumes: Option<std::collections::BTreeSet<String>>,
 }
 
 impl Verification {

@@ -74,6 +74,9 @@ pub struct Volume {
     /// Set while a Compose file's warm copies apply to the volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warm_group: Option<crate::WarmGroup>,
+    /// When the volume last started empty because its node was lost and no backup was restored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub emptied_at: Option<Timestamp>,
 }
 
 /// A replica of a volume on another node, a few seconds behind the original.
@@ -133,6 +136,7 @@ impl Volume {
             pending_trash: BTreeMap::new(),
             is_unwritten: false,
             warm_group: None,
+            emptied_at: None,
         }
     }
 

@@ -8,7 +8,7 @@ use crate::v1 as wire;
 enums! {
     Lifecycle: "lifecycle" {
         Running, Stopped, ScaledToZero, Asleep, Scheduled, Held, WaitingForDependency, Expired, RestoringVolume,
-        ImportingVolume, MovingVolume, MixedData,
+        ImportingVolume, MovingVolume, MixedData, AwaitingConfirmation,
     };
     VolumeOperation: "volume operation" { Restore, Import, Undo };
     HoldEvent: "hold event" { Renew, Replacing, Replaced, StreamEnded, Finish };

@@ -18,6 +18,7 @@ mod node;
 mod object;
 mod oidc;
 mod port;
+mod restore;
 mod route;
 mod session;
 mod spec;

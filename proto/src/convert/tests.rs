@@ -175,6 +175,7 @@ fn assignments_share_specs_on_the_wire() {
         waivable_ports: swarm_model::WaivablePorts { routes: [8080].into(), published: [80].into() },
         keeps_files: true,
         can_sleep: true,
+        is_wake: true,
         settings_version: 7,
         bind_paths: vec!["/srv".to_owned()],
         volume_epochs: [("data".to_owned(), 7)].into(),

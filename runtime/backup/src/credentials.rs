@@ -18,14 +18,22 @@ pub struct Credentials {
 impl Credentials {
     /// Parses `~/.aws/credentials` or an environment file. Only the first profile with a key and a secret is used.
     pub fn parse(file: &[u8]) -> Result<Self, String> {
+        Self::parse_profile(file, None)
+    }
+
+    /// Like [`Self::parse`], but reads only the profile with this name, if one is given.
+    pub fn parse_profile(file: &[u8], name: Option<&str>) -> Result<Self, String> {
         let text = decode(file);
-        let complete = parse_profiles(&text).into_iter().find_map(|profile| {
-            Some(Self {
-                key: profile.value(ACCESS_KEY_SETTING)?,
-                secret: profile.value(SECRET_KEY_SETTING)?,
-                token: profile.value(SESSION_TOKEN_SETTING),
-            })
-        });
+        let complete = parse_profiles(&text)
+            .into_iter()
+            .filter(|it| name.is_none_or(|name| name == it.name))
+            .find_map(|profile| {
+                Some(Self {
+                    key: profile.value(ACCESS_KEY_SETTING)?,
+                    secret: profile.value(SECRET_KEY_SETTING)?,
+                    token: profile.value(SESSION_TOKEN_SETTING),
+                })
+            });
         complete.ok_or_else(|| {
             format!("expected the lines {ACCESS_KEY_SETTING} = … and {SECRET_KEY_SETTING} = … in one profile")
         })
@@ -53,6 +61,7 @@ impl fmt::Debug for Credentials {
 }
 
 struct Profile<'a> {
+    name: &'a str,
     settings: Vec<(&'a str, &'a str)>,
 }
 
@@ -77,11 +86,12 @@ fn decode(file: &[u8]) -> String {
 
 /// Splits the file into profiles. Lines before the first header also form a profile.
 fn parse_profiles(text: &str) -> Vec<Profile<'_>> {
-    let mut profiles = vec![Profile { settings: Vec::new() }];
+    let mut profiles = vec![Profile { name: "", settings: Vec::new() }];
     let lines = text.split(['\r', '\n']).map(|line| line.trim_start_matches('\u{feff}').trim());
     for line in lines.filter(|line| !line.starts_with(['#', ';'])) {
-        if line.starts_with('[') {
-            profiles.push(Profile { settings: Vec::new() });
+        if let Some(header) = line.strip_prefix('[') {
+            let name = without_keyword(header.split(']').next().unwrap_or_default(), "profile");
+            profiles.push(Profile { name, settings: Vec::new() });
         } else if let (Some((name, value)), Some(profile)) = (line.split_once('='), profiles.last_mut()) {
             profile.settings.push((without_keyword(name, "export"), unquote_value(value)));
         }
@@ -123,6 +133,20 @@ mod tests {
             Err(reason) => reason,
         };
         assert_eq!(found, expected);
+    }
+
+    #[test]
+    fn a_named_profile_is_never_replaced_by_another() {
+        let file = ["default", " backups ", "profile other"]
+            .map(|it| format!("[{it}] # keys\r\naws_access_key_id={it}\naws_secret_access_key=s\n"))
+            .concat();
+        for (name, key) in [("backups", Some("backups")), ("other", Some("profile other")), ("missing", None)]
+        {
+            assert_eq!(
+                Credentials::parse_profile(file.as_bytes(), Some(name)).ok().map(|it| it.key).as_deref(),
+                key
+            );
+        }
     }
 
     #[test]

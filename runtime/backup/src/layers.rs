@@ -112,9 +112,7 @@ fn upload(
         Ok(())
     })?;
     if layer.digest != format!("sha256:{}", hex(hash)) {
-        return Err(failed(
-            "it is corrupt on the leader's disk; remove its image, or back up with --no-images",
-        ));
+        return Err(failed("it is corrupt on the leader's disk"));
     }
     match read_back(store, &layer.file, upload.0.finish()?, upload.1.digest128()) {
         Ok(()) => store.write_small(&mark_name(&layer.file), "This layer was read back and is intact.\n"),

@@ -94,6 +94,8 @@ pub enum BackupOperation {
         /// Marks the backup as part of an incomplete set, until a `Complete` job removes the mark.
         #[serde(default)]
         is_incomplete: bool,
+        #[serde(default)]
+        is_empty: bool,
     },
     /// Like `Put`, for a backup of the cluster. First stores those of its image layers that the destination lacks.
     PutCluster {

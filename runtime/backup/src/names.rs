@@ -37,6 +37,9 @@ pub struct Backup {
     /// Whether another volume that was to be backed up at the same instant has no backup, or has none yet.
     #[serde(default)]
     pub is_incomplete: bool,
+    /// Whether the volume had no files.
+    #[serde(default)]
+    pub is_empty: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -46,11 +49,12 @@ pub(crate) enum Mark {
     Inconsistent,
     Incomplete,
     Complete,
+    Empty,
 }
 
 impl Mark {
-    pub const ALL: [Self; 5] =
-        [Self::Unverified, Self::Verified, Self::Inconsistent, Self::Incomplete, Self::Complete];
+    pub const ALL: [Self; 6] =
+        [Self::Unverified, Self::Verified, Self::Inconsistent, Self::Incomplete, Self::Complete, Self::Empty];
 }
 
 impl Backup {
@@ -89,6 +93,7 @@ impl Backup {
             Mark::Inconsistent => "inconsistent",
             Mark::Incomplete => "incomplete",
             Mark::Complete => "complete",
+            Mark::Empty => "empty",
         };
         format!("{}.{extension}", self.name)
     }
@@ -103,7 +108,7 @@ pub(crate) fn parse_listing(files: &[(String, u64)]) -> Vec<Backup> {
         let (is_unverified, is_inconsistent) =
             (has(Mark::Unverified) && !has(Mark::Verified), has(Mark::Inconsistent));
         let is_incomplete = has(Mark::Incomplete) && !has(Mark::Complete);
-        Some(Backup { is_unverified, is_inconsistent, is_incomplete, ..backup })
+        Some(Backup { is_unverified, is_inconsistent, is_incomplete, is_empty: has(Mark::Empty), ..backup })
     };
     let mut all: Vec<Backup> = files.iter().filter_map(parse).collect();
     all.sort_by(|one, other| one.name.cmp(&other.name));

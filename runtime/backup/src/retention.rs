@@ -22,7 +22,8 @@ pub struct Retention {
 
 impl Retention {
     /// Returns the backups to delete from `all`, which is sorted oldest first. `created` is always kept, and so are
-    /// manual backups and the newest consistent one. Backups that are newer than `created` were made with a wrong
+    /// manual backups, the newest consistent one and the newest with data.
+    /// Backups that are newer than `created` were made with a wrong
     /// clock, and count as the oldest. The backups of incomplete sets displace only each other.
     pub(crate) fn expired(self, all: Vec<Backup>, created: &str) -> Vec<Backup> {
         let complete = all.iter().filter(|backup| !backup.is_incomplete).cloned().collect();
@@ -41,6 +42,8 @@ impl Retention {
         let oldest_recent = good().nth(self.last.max(1) as usize - 1).map_or(scheduled.len(), |(at, _)| at);
         kept.extend(0..oldest_recent);
         kept.extend(good().find(|(_, it)| !it.is_inconsistent).map(|(at, _)| at));
+        kept.extend(good().find(|(_, it)| !it.is_empty).map(|(at, _)| at));
+        kept.extend(good().find(|(_, it)| !it.is_empty && !it.is_inconsistent).map(|(at, _)| at));
         for (count, days) in [(self.daily, 1), (self.weekly, 7)] {
             let mut newest: Vec<_> =
                 good().map(|(at, it)| (at, it, (it.at_micros / DAY_MICROS + EPOCH_WEEKDAY) / days)).collect();
@@ -68,17 +71,27 @@ mod tests {
     fn apply(last: u32, letters: &str) -> String {
         let backup = |(at, letter)| Backup {
             is_unverified: letter == 'u',
+            is_empty: matches!(letter, 'e' | 'E'),
             is_inconsistent: matches!(letter, 'i' | 'I'),
             is_incomplete: matches!(letter, 'p' | 'P'),
             ..Backup::new(Timestamp::from_second(at).unwrap(), letter != 'm')
         };
         let all: Vec<Backup> = (0..).zip(letters.chars()).map(backup).collect();
-        let created = &all[letters.find(['N', 'I', 'P']).unwrap()].name;
+        let created = &all[letters.find(['N', 'I', 'P', 'E']).unwrap()].name;
         let expired = Retention { last, ..Retention::default() }.expired(all.clone(), created);
         all.iter()
             .zip(letters.chars())
             .map(|(it, letter)| if expired.contains(it) { '-' } else { letter })
             .collect()
+    }
+
+    #[test]
+    fn empty_backups_never_displace_the_last_one_with_data() {
+        for (letters, expected) in
+            [("ggeE", "-g-E"), ("giiE", "g-iE"), ("gpE", "gpE"), ("geN", "--N"), ("eE", "-E")]
+        {
+            assert_eq!(apply(1, letters), expected);
+        }
     }
 
     #[test]

@@ -114,12 +114,20 @@ impl Bucket {
     }
 }
 
-impl Store for Bucket {
-    fn files(&self) -> io::Result<Vec<(String, u64)>> {
+impl Bucket {
+    /// Lists the entries of one directory level whose names begin with `start`. Also returns whether those are all.
+    pub fn entries(&self, start: &str, max_pages: usize) -> io::Result<(Vec<(String, u64)>, bool)> {
+        self.list_pages(&[("delimiter", "/"), ("prefix", &format!("{}{start}", self.prefix))], max_pages)
+    }
+
+    fn list_pages(
+        &self,
+        filter: &[(&str, &str)],
+        max_pages: usize,
+    ) -> io::Result<(Vec<(String, u64)>, bool)> {
         let (mut found, mut next) = (Vec::new(), None::<String>);
-        for _ in 0..MAX_LIST_PAGES {
-            let mut query =
-                vec![("list-type", "2"), ("encoding-type", "url"), ("prefix", self.prefix.as_str())];
+        for _ in 0..max_pages {
+            let mut query = [&[("list-type", "2"), ("encoding-type", "url")], filter].concat();
             query.extend(next.as_deref().map(|token| ("continuation-token", token)));
             let request = self.signed_request(Method::Get, self.bucket.base_url(), &query, Bytes::new());
             let page = self.runtime.block_on(request.send(|_, body| xml::parse_page(body)))?;
@@ -128,10 +136,17 @@ impl Store for Bucket {
             }
             next = page.continuation_token;
             if next.is_none() {
-                return Ok(found);
+                break;
             }
         }
-        Err(io::Error::other(format!(
+        Ok((found, next.is_none()))
+    }
+}
+
+impl Store for Bucket {
+    fn files(&self) -> io::Result<Vec<(String, u64)>> {
+        let (found, is_complete) = self.list_pages(&[("prefix", &self.prefix)], MAX_LIST_PAGES)?;
+        is_complete.then_some(found).ok_or_else(|| io::Error::other(format!(
             "cannot list backups: too many S3 objects under {} (more than {MAX_LIST_PAGES} pages of results)",
             self.prefix
         )))

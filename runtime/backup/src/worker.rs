@@ -61,8 +61,8 @@ fn run_job(input: &mut impl Read, output: &mut impl Write) -> io::Result<()> {
         store => store?,
     };
     match task {
-        BackupOperation::Put { at_micros, retention, recipients, is_incomplete, .. } => {
-            let backup = Backup { is_incomplete, ..new_backup(at_micros, retention)? };
+        BackupOperation::Put { at_micros, retention, recipients, is_incomplete, is_empty, .. } => {
+            let backup = Backup { is_incomplete, is_empty, ..new_backup(at_micros, retention)? };
             send_result(&upload_backup(&*store, backup, retention, &recipients, (input, output))?, output)
         }
         BackupOperation::PutCluster { at_micros, retention, recipients, layers } => {
@@ -186,6 +186,9 @@ fn complete_backup(store: &dyn Store, name: &str, retention: Option<Retention>) 
 
 /// Runs before the backup appears, so that a crash cannot leave it without its marks.
 fn write_marks(store: &dyn Store, backup: &Backup, inconsistency: &str) -> io::Result<()> {
+    if backup.is_empty {
+        store.write_small(&backup.mark_name(Mark::Empty), "The volume had no files.\n")?;
+    }
     if backup.is_incomplete {
         let text = "Another volume of the same service has no backup from this instant.\n";
         store.write_small(&backup.mark_name(Mark::Incomplete), text)?;

@@ -78,10 +78,10 @@ pub struct BackupAccessArgs {
     /// URL of an S3-compatible store other than Amazon S3, e.g. https://s3.example.com
     #[arg(long, default_value = "", hide_default_value = true, value_name = "URL")]
     pub endpoint: String,
-    /// S3 region [default: us-east-1]
+    /// S3 region [default: AWS_REGION, AWS_DEFAULT_REGION or us-east-1]
     #[arg(long, default_value = "", hide_default_value = true)]
     pub region: String,
-    /// File with the S3 keys [default: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or else ~/.aws/credentials]
+    /// File with the S3 keys [default: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or else AWS_PROFILE in ~/.aws/credentials]
     #[arg(long, value_name = "FILE")]
     pub credentials: Option<PathBuf>,
     /// Do not restore the images that a backup location has beside the backup

@@ -69,6 +69,9 @@ pub struct RebuildArgs {
     /// Time limit for the services to become ready, after the volumes are restored
     #[arg(long, default_value = "10m", value_parser = parse::duration, value_name = "DURATION")]
     pub wait_timeout: Duration,
+    /// Run no scheduled job until cluster confirm-rebuild, e.g. for a rehearsal
+    #[arg(long)]
+    pub hold_jobs: bool,
     /// Only show the backups and check the servers
     #[arg(long)]
     pub dry_run: bool,

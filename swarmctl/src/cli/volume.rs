@@ -248,7 +248,7 @@ pub struct BackupArgs {
 
 #[derive(Debug, Args)]
 pub struct VolumeRestoreArgs {
-    #[arg(required_unless_present = "all")]
+    #[arg(required_unless_present_any = ["all", "resume", "cancel"])]
     pub name: Option<String>,
     /// Backup name from `volume backups` [default: the newest backup that passed verification]
     #[arg(default_value = "", hide_default_value = true)]
@@ -276,6 +276,15 @@ pub struct VolumeRestoreArgs {
     /// Recreate this volume empty instead of restoring it; its node must be down or removed
     #[arg(long, value_name = "VOLUME")]
     pub empty: Vec<String>,
+    /// Only choose and verify the backups
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Give the key of --identity to a restore that status lists, and wait for it
+    #[arg(long, value_name = "ID", requires = "identity", conflicts_with_all = ["name", "all", "dry_run", "cancel"])]
+    pub resume: Option<String>,
+    /// Cancel a restore that status lists
+    #[arg(long, value_name = "ID", conflicts_with_all = ["name", "all", "dry_run"])]
+    pub cancel: Option<String>,
     /// Do not prompt for confirmation before abandoning data on a lost node
     #[arg(short, long)]
     pub yes: bool,

@@ -5,11 +5,12 @@ mod convert;
 mod create_backup;
 pub mod drain;
 pub mod hold;
-mod moving;
+pub mod moving;
 mod remove;
+mod restore;
 pub mod restore_lost;
 pub mod trash;
-mod undo;
+pub mod undo;
 pub mod warm_copies;
 
 use swarm_docker::inspect::Object;
@@ -71,7 +72,7 @@ pub async fn run(client: &Client, command: VolumeCommand) -> Result<()> {
             }
             None => backup::list_schedules(client, &format.format, quiet).await,
         },
-        VolumeCommand::Restore(args) => backup::restore(client, args).await,
+        VolumeCommand::Restore(args) => restore::run(client, args).await,
         VolumeCommand::Export { name, node } => cp::export(client, name, node).await,
         VolumeCommand::Import { name, file, node, force, purge } => {
             let mut archive = cp::open_archive(&name, file.as_deref())?;

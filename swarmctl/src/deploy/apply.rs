@@ -63,6 +63,7 @@ pub async fn deploy(
 async fn copy_data(client: &Client, args: &DeployArgs, prepared: &mut PreparedDeployment) -> Result<()> {
     let (spec, quiet) = (prepared.request.spec.clone().unwrap_or_default(), args.wait.quiet);
     crate::published_ports::warn_of_unknown_addresses(client, &spec.services).await;
+    seed_volumes::refill::hold_users(client, &prepared.volume_seeds, &mut prepared.holds).await?;
     seed_volumes::fill_volumes(client, &spec, std::mem::take(&mut prepared.volume_seeds), quiet).await?;
     copy_edits(client, std::mem::take(&mut prepared.edits), quiet).await?;
     if let Some(copy) = prepared.data_copy.take() {

@@ -68,6 +68,7 @@ async fn deploy(
         client.stacks().deploy(request.clone()).await?.into_inner();
     warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     super::prepare::check_run_changes(service, &request, &changes)?;
+    seed_volumes::refill::hold_users(client, &volume_seeds, holds).await?;
     seed_volumes::fill_volumes(client, &full_spec, volume_seeds, wait.quiet).await?;
     if with_dependencies {
         seed_volumes::place_shared_volumes(client, &full_spec).await?;

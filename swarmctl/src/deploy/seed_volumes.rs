@@ -8,6 +8,7 @@ pub mod edits;
 mod mirror;
 mod outputs;
 mod record;
+pub mod refill;
 mod snapshot;
 mod stamp;
 pub mod stored_copy;
@@ -51,6 +52,8 @@ pub struct VolumeSeed {
     pub stats: DirectoryStats,
     missing_directories: BTreeSet<String>,
     stamp: UploadStamp,
+    /// The services that must stop for the upload.
+    users: Vec<String>,
 }
 
 /// The project directory that files are uploaded from.
@@ -209,8 +212,16 @@ pub async fn find_volume_seeds(
                  files and 2 MiB)",
                 ));
         }
-        seeds.push(VolumeSeed { volume: volume.clone(), path, stats, missing_directories, stamp });
+        seeds.push(VolumeSeed {
+            volume: volume.clone(),
+            path,
+            stats,
+            missing_directories,
+            stamp,
+            users: Vec::new(),
+        });
     }
+    refill::add_refills(client, workspace, (stack, spec), existing, &mut seeds).await?;
     Ok(seeds)
 }
 

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use swarm_manager_core::ManagerCore;
 use swarm_manager_core::api::AdmitNode;
+use swarm_manager_core::background::{Work, WorkId, WorkResult};
 use swarm_manager_core::interface::{Event, RecoveredState};
 use swarm_model::{Node, NodeState, Principal, Timestamp};
 
@@ -173,6 +174,17 @@ impl TestWorld {
     /// Makes the manager transfer leadership, as it does before a graceful shutdown.
     pub fn step_down(&mut self, manager: usize) {
         self.sim.notify_manager_at_once(manager, Event::StepDown);
+    }
+
+    /// Takes a step of a restore that the leader has ordered, and returns it with the leader's index.
+    pub fn take_restore_work(&mut self) -> Option<(usize, WorkId, Arc<Work>)> {
+        let (manager, incarnation, id, work) = self.sim.workload.restore_work.pop()?;
+        (self.leader() == Some(manager) && self.sim.managers[manager].incarnation == incarnation)
+            .then_some((manager, id, work))
+    }
+
+    pub fn finish_work(&mut self, manager: usize, id: WorkId, result: WorkResult) {
+        self.sim.notify_manager_at_once(manager, Event::WorkFinished { id, result });
     }
 
     /// Simulates SIGSTOP, and SIGCONT after `time`.

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_manager_core::api::{AnyCommand, AnyResponse, ApiError, Request, SetProxy, StateCapture};
+use swarm_manager_core::background::{Work, WorkId};
 use swarm_manager_core::interface::RequestId;
 use swarm_model::{Actor, OperatorId, OperatorRole, Principal, STATE_FORMAT, ServiceId, Timestamp};
 
@@ -67,6 +68,8 @@ pub struct Workload {
     fixed_weights: BTreeMap<Feature, u32>,
     is_active: bool,
     ticks: u64,
+    /// The steps that a script has yet to perform, each with its manager and that manager's incarnation.
+    pub restore_work: Vec<(usize, u32, WorkId, std::sync::Arc<Work>)>,
     /// The state format of the hosts that are not in `upgraded_hosts`.
     old_format: u32,
     upgraded_hosts: BTreeSet<usize>,
@@ -95,6 +98,7 @@ impl Workload {
             fixed_weights: BTreeMap::new(),
             is_active: false,
             ticks: 0,
+            restore_work: Vec::new(),
             old_format: STATE_FORMAT,
             upgraded_hosts: BTreeSet::new(),
             foreign_requests: BTreeSet::new(),

@@ -5,6 +5,7 @@
 
 mod api;
 mod project;
+mod restores;
 mod site;
 mod steps;
 mod undo;

@@ -52,6 +52,7 @@ mod previews;
 mod primary_network;
 mod privileges;
 mod proxy_nodes;
+mod rebuild;
 mod recovery;
 mod registries;
 mod released_scripts;

@@ -21,7 +21,7 @@ volumes:
   cache: {x-swarm: {backup: false}}
 ";
 
-fn shell(cluster: &Cluster, script: &str) -> String {
+pub fn shell(cluster: &Cluster, script: &str) -> String {
     let output =
         run_bounded(Command::new("sh").args(["-ec", script]).current_dir(cluster.directory())).unwrap();
     assert!(output.status.success(), "{script}: {output:?}");
@@ -133,4 +133,20 @@ fn stacks_and_the_cluster_are_restored_from_scheduled_backups() {
     ]);
     assert_eq!(restored.ctl_ok("cluster unlock-key -q"), cluster.ctl_ok("cluster unlock-key -q"));
     restored.wait_text(1, "status --format json", 1, "swarmctl cluster backup --every 1s");
+}
+
+#[test]
+fn a_verification_fails_if_the_restored_database_never_listens() {
+    let cluster = Cluster::start(1).with_busybox();
+    let command = "command: [sh, -c, 'test -e /data/corrupt && sleep 1d; httpd -f -p 5432']\n    stop_signal";
+    let file = COMPOSE
+        .replace(", encrypt_to: KEY", "")
+        .replace("stop_signal", command)
+        .replace("NAS", &shell(&cluster, "mkdir nas; realpath nas"));
+    cluster.ctl_ok(&["up", "-d", "-f", &cluster.write("compose.yaml", file), "-p", "shop"]);
+    cluster.wait_stdout("volume backups --format {{.Last}}", |it| it.matches("ago").count() == 2);
+    cluster.ctl("stack verify shop").assert_exit(0, "verified: volume shop_data");
+    cluster.ctl_ok("exec shop_db touch /data/corrupt");
+    cluster.ctl_ok("volume backup shop_data");
+    cluster.ctl_fails("stack verify shop --timeout 15s", 1, "does not listen on port 5432");
 }

@@ -52,3 +52,19 @@ fn a_burst_wakes_a_service_and_its_database_once() {
     drop(open_requests);
     cluster.finish();
 }
+
+#[test]
+fn a_wake_accepts_a_replaced_directory_only_if_it_has_files() {
+    let cluster = Cluster::start(1).with_busybox();
+    let file = "services: {web: {image: 'busybox:1', stop_signal: KILL, command: [sh, -c, 'touch /data/pid; httpd -f'], volumes: ['./data:/data'],
+  deploy: {update_config: {monitor: 300ms}}, x-swarm: {routes: ['app.test:80'], sleep: 3s}}}";
+    let nas = crate::stack_backups::shell(&cluster, "mkdir -p nas app/data; realpath nas");
+    cluster.ctl_ok(&["up", "--project-files", "direct", "-f", &cluster.write("app/compose.yaml", file)]);
+    for (code, fill) in [(0, "touch data/restored"), (1, "true")] {
+        cluster.wait_asleep("app_web");
+        crate::stack_backups::shell(&cluster, &format!("cd app; mv data old{code}; mkdir data; {fill}"));
+        cluster.ctl_ok("exec app_web true");
+        let backup = cluster.ctl(&["volume", "backup", "app.data", "--to", &nas]);
+        assert_eq!((backup.code, backup.stderr.contains("was replaced")), (code, code == 1), "{backup:?}");
+    }
+}

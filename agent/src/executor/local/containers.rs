@@ -154,6 +154,7 @@ fn start_container(
     let volumes = assignment.spec.container.volumes().map(str::to_owned).collect();
     let start_guard = containers.storage.locks().mark_starting(volumes);
     state_writer::write_task(&containers.node, task);
+    containers.storage.volumes().accept_filled_paths(assignment);
     let started = attach_and_start(containers, network, assignment, spec);
     drop(start_guard);
     match started {

@@ -65,7 +65,7 @@ impl DataLocation {
     }
 
     /// The directory in which the renames take place.
-    pub(super) fn container(&self) -> &Path {
+    pub(crate) fn container(&self) -> &Path {
         self.path.parent().filter(|_| self.layout != DataLayout::MountPoint).unwrap_or(&self.path)
     }
 

@@ -137,6 +137,11 @@ impl Admission<'_> {
                 Err(ended_hold_error())
             }
             Some(AccessHold::New(id)) if self.store.state_format() >= VolumeHold::FORMAT => {
+                let mut held =
+                    self.store.restore_runs().filter(|it| it.is_active() && it.hold_id().is_some());
+                if held.any(|run| run.volumes().any(|it| *it == request.volume)) {
+                    return Err(mixed_data_error(&request.volume));
+                }
                 let is_restore = request.access == VolumeAccessKind::Restore;
                 let operation = if is_restore { VolumeOperation::Restore } else { VolumeOperation::Import };
                 self.create_hold(id.clone(), operation, volumes, Holder::Stream(request.node))

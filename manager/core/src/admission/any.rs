@@ -4,6 +4,7 @@ use derive_more::From;
 
 use super::access_volume::{AccessVolume, RecordFailedVolumeAccess};
 use super::hold::{AcceptMixedData, HoldVolumes, UpdateHold};
+use super::restore_run::{EndRestore, RecordRestore, ResumeRestore, StartRestore};
 use super::scope::{CheckScope, ScopeCheck, commands};
 use super::{Admission, AdmissionDecision, Command};
 use super::{
@@ -112,6 +113,10 @@ any_command! {
     AcceptMixedData => accept_mixed_data,
     MoveVolume => move_volume,
     FinishRestore => checked_by_command,
+    StartRestore => checked_by_command,
+    ResumeRestore => checked_by_command,
+    EndRestore => checked_by_command,
+    RecordRestore => deny,
     UpdateVolume => update_volume,
     SetVolumeHostPath => deny,
     SetFallbackFiles => deny,

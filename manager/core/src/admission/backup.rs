@@ -10,7 +10,7 @@ use swarm_model::{
 };
 
 use super::{Admission, AdmissionDecision, Command, CommandSubject};
-use crate::store::Action;
+use crate::store::{Action, stack_of};
 use crate::views::{ApiError, ClusterView, VolumeView, lookup};
 
 const MAX_COMMAND_BYTES: usize = 64 << 10;
@@ -19,7 +19,8 @@ const MAX_REASON_BYTES: usize = 1_024;
 #[derive(Debug, Clone)]
 pub struct SetBackups {
     pub volume: String,
-    /// `None` removes the schedule. Its author and last result are ignored, and filled in by `admit`.
+    /// `None` removes the schedule. Its author and last result are filled in by `admit`. Only a schedule from the trash
+    /// has `declared_by`, and keeps its last result.
     pub schedule: Option<Box<BackupSchedule>>,
 }
 
@@ -29,7 +30,7 @@ impl Command for SetBackups {
     fn admit(self, admission: &mut Admission<'_>) -> Result<AdmissionDecision, ApiError> {
         let current = lookup::volume(admission.store, &self.volume)?;
         let (volume, subject) = (current.name.clone(), CommandSubject::Volume(current.name.clone()));
-        let Some(schedule) = self.schedule else {
+        let Some(mut schedule) = self.schedule else {
             return Ok(match current.backups {
                 Some(_) => {
                     AdmissionDecision::propose_one(Action::SetBackups { volume, schedule: None }, subject)
@@ -39,7 +40,12 @@ impl Command for SetBackups {
         };
         admission.check_schedulable(current)?;
         admission.check_scope(|check| check.check_schedule(&volume, &schedule))?;
-        let before = current.backups.as_ref();
+        schedule.declared_by.take_if(|it| current.backups.is_some() || stack_of(&current.labels) != Some(it));
+        let recovered = schedule.declared_by.is_some().then(|| BackupSchedule {
+            last_success_at: schedule.last_success_at.min(admission.now),
+            ..*schedule.clone()
+        });
+        let before = current.backups.as_ref().or(recovered.as_ref());
         let mut schedule = admission.replace_schedule(before, *schedule)?;
         // Setting the same values again only resumes a declared schedule.
         schedule.declared_by =
@@ -130,16 +136,23 @@ pub fn check_cluster_backup(settings: &BackupSchedule) -> Result<(), ApiError> {
     check_age_recipients(&settings.recipients).or_else(|reason| invalid("--encrypt-to", &reason))
 }
 
-/// Records the error of a cluster backup, or with `None` its success.
-#[derive(Debug, Clone)]
-pub struct RecordClusterBackup(pub Option<String>);
+#[derive(Debug, Clone, Default)]
+pub struct RecordClusterBackup {
+    /// The error of the backup, or `None` if the backup succeeded.
+    pub failure: Option<String>,
+    pub missing_images: Option<String>,
+}
 
 impl Command for RecordClusterBackup {
     type Response = ();
 
     fn admit(self, _: &mut Admission<'_>) -> Result<AdmissionDecision, ApiError> {
-        let failure = self.0.map(|reason| reason[..reason.floor_char_boundary(MAX_REASON_BYTES)].to_owned());
-        Ok(AdmissionDecision::propose_one(Action::RecordClusterBackup { failure }, CommandSubject::Nothing))
+        let [failure, missing_images] = [self.failure, self.missing_images]
+            .map(|it| it.map(|text| text[..text.floor_char_boundary(MAX_REASON_BYTES)].to_owned()));
+        Ok(AdmissionDecision::propose_one(
+            Action::RecordClusterBackup { failure, missing_images },
+            CommandSubject::Nothing,
+        ))
     }
 }
 
@@ -177,7 +190,7 @@ impl Admission<'_> {
             by: self.caller.actor().cloned(),
             last_success_at: before.map_or(self.now, |before| before.last_success_at),
             failure: before.and_then(|before| before.failure.clone()),
-            inconsistency: before.and_then(|before| before.inconsistency.clone()),
+            inconsistency: before.map_or(wanted.inconsistency, |before| before.inconsistency.clone()),
             first_backup: before.and_then(|before| before.first_backup),
             ..wanted
         })
@@ -241,7 +254,9 @@ impl Admission<'_> {
                 .map_or(Ok(()), check_service_name)
                 .map_err(|it| ApiError::Invalid(SpecError::Name(it)))?;
         }
-        if let BackupLocation::Bucket { secret, .. } = location {
+        if let BackupLocation::Bucket { secret, .. } = location
+            && !self.store.awaits_secret(schedule)
+        {
             lookup::file(self.store, FileKind::Secret, secret)?;
         }
         let cluster = self.require_cluster()?;

@@ -17,6 +17,7 @@ use crate::views::{ApiError, ClusterView};
 pub enum ContinueRebuild {
     /// Gives the labels of the former nodes to the nodes that have joined, and activates those nodes.
     ReplaceNodes,
+    HoldJobs,
     Confirm,
 }
 
@@ -34,7 +35,12 @@ impl Command for ContinueRebuild {
                 return Err(ApiError::FailedPrecondition(text.to_owned()));
             }
             (Self::Confirm, Some(_)) => vec![Action::SetRebuild { rebuild: None }],
-            (Self::ReplaceNodes | Self::Confirm, _) => return Ok(AdmissionDecision::AlreadyDone(subject)),
+            (Self::HoldJobs, Some(rebuild)) => vec![Action::SetRebuild {
+                rebuild: Some(Box::new(Rebuild { holds_jobs: true, ..rebuild.clone() })),
+            }],
+            (Self::ReplaceNodes | Self::HoldJobs | Self::Confirm, _) => {
+                return Ok(AdmissionDecision::AlreadyDone(subject));
+            }
         };
         Ok(AdmissionDecision::Propose(AdmittedCommand { actions, claims: Claims::default(), subject }))
     }

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use swarm_model::{DesiredState, Node, Service};
+use swarm_model::{DesiredState, NewOwner, Node, RestoreRun, RestoreTarget, Service};
 
 use super::backup::scope::owns_volume;
 use super::{Admission, AdmissionDecision, AdmittedCommand, Claims, Command, CommandSubject};
@@ -39,6 +39,21 @@ impl Command for FinishRestore {
 }
 
 impl FinishRestore {
+    /// Returns the command that completes `run`, if its volumes get a new owner.
+    pub fn after(run: &RestoreRun) -> Option<Self> {
+        let RestoreTarget::OtherNode(NewOwner { node, volume, epoch, empty_volumes }) = run.target.clone()
+        else {
+            return None;
+        };
+        Some(Self {
+            volume,
+            node,
+            restored_volumes: run.steps.iter().map(|it| it.volume.clone()).collect(),
+            empty_volumes,
+            epoch,
+        })
+    }
+
     /// A restore also moves the volumes that are mounted with this one, and stops their services.
     fn check_scope(&self, admission: &Admission<'_>) -> Result<(), ApiError> {
         let (store, Some(scope)) = (admission.store, admission.caller.scope()) else { return Ok(()) };
@@ -76,6 +91,8 @@ impl FinishRestore {
         self.check_plan(admission, &plan, volume.owner.epoch)?;
         let all = &self.restored_volumes | &self.empty_volumes;
         let mut actions = admission.stop_writers(plan.from, &all);
+        let emptied = self.empty_volumes.iter().filter(|_| store.state_format() >= RestoreRun::FORMAT);
+        actions.extend(emptied.map(|it| Action::RecordEmptyStart { volume: it.clone() }));
         actions.extend(self.empty_volumes.into_iter().map(|volume| Action::RecordCopy { volume, node }));
         actions.push(Action::AdoptVolumes { volumes: all.iter().cloned().collect(), node });
         let record_access = |volume| Action::AccessVolume { volume, node, access: VolumeAccessKind::Restore };

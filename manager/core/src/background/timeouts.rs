@@ -31,7 +31,12 @@ impl Timeouts {
         if !self.check.tick(CHECK_INTERVAL, now) {
             return Vec::new();
         }
-        let renewals = store.holds().filter_map(|hold| Some((hold.id.clone(), hold.renewal?)));
+        let is_run_by_leader =
+            |id: &str| store.restore_runs().any(|it| it.is_active() && it.hold_id() == Some(id));
+        let renewals = store
+            .holds()
+            .filter(|it| !is_run_by_leader(&it.id))
+            .filter_map(|hold| Some((hold.id.clone(), hold.renewal?)));
         let holds = older_than(VolumeHold::TIMEOUT, &mut self.renewals, renewals, now).map(|(id, _)| {
             UpdateHold { id: id.clone(), event: HoldEvent::Finish, volume: String::new() }.into()
         });

@@ -191,6 +191,9 @@ impl Assignments {
             keeps_files: keeps_writable_layer(store, service, task),
             can_sleep: self.sleeping_candidates.contains(&service.id)
                 && is_equivalent(service, task.revision),
+            is_wake: service
+                .sleep_state
+                .is_some_and(|it| service.updated_at < it.since && it.since <= task.created_at),
             settings_version: if service.spec.is_standalone() { service.version } else { 0 },
         })
     }

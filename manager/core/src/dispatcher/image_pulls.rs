@@ -99,6 +99,7 @@ impl ImagePulls {
             expected_ports: [].into(),
             keeps_files: false,
             can_sleep: false,
+            is_wake: false,
             settings_version: 0,
         })
     }

@@ -70,7 +70,9 @@ impl ProblemSet {
         for diagnosis in services.values().filter(|it| it.service.lifecycle() == Lifecycle::Asleep) {
             problems.add_blocked_wake(diagnosis, view, changes, now);
         }
-        lifecycle::interrupted_holds(view).for_each(|problem| problems.push(problem));
+        lifecycle::interrupted_holds(view)
+            .chain(super::restores::missing_keys(view))
+            .for_each(|problem| problems.push(problem));
         for problem in faults::fault_problems(view, node_overviews, now) {
             problems.push(problem);
         }

@@ -27,7 +27,26 @@ pub(super) fn recovery_notices(view: &LeaderView<'_>) -> impl Iterator<Item = Pr
             ..notice
         })
     });
-    missing_images_notice(view).into_iter().chain(failed.take(MAX_NOTICES))
+    missing_images_notice(view)
+        .or_else(|| damaged_images_notice(view))
+        .into_iter()
+        .chain(failed.chain(super::restores::unseen_failures(view)).take(MAX_NOTICES))
+}
+
+fn damaged_images_notice(view: &LeaderView<'_>) -> Option<Problem> {
+    let schedule = view.store.cluster()?.backups.as_deref().filter(|_| !view.store.is_limited())?;
+    let cause = format!(
+        "no manager has intact data of {}, so no older cluster backup is deleted; build, load or remove those images",
+        schedule.inconsistency.as_ref()?
+    );
+    let notice = Problem::new(
+        "backup images".to_owned(),
+        cluster_subject(view),
+        "backups lack images",
+        schedule.last_success_at,
+        cause,
+    );
+    Some(Problem { is_warning: true, remedies: vec![Remedy::on_any_host("swarmctl image ls")], ..notice })
 }
 
 fn missing_images_notice(view: &LeaderView<'_>) -> Option<Problem> {

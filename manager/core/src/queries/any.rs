@@ -68,6 +68,8 @@ any_query! {
     RenewLeases,
     ListDrainData,
     PlanRestore,
+    GetRestore,
+    ListSilentCopies,
     PlanFallbackFiles,
     GetAnyVolume,
     GetDataRules,
@@ -112,6 +114,8 @@ impl AnyQuery {
                 | Self::ListUnregisteredVolumes(_)
                 | Self::ListDrainData(_)
                 | Self::PlanRestore(_)
+                | Self::GetRestore(_)
+                | Self::ListSilentCopies(_)
                 | Self::ListNetworks(_)
                 | Self::GetNetwork(_)
                 | Self::ListRoutingTables(_)
@@ -134,6 +138,8 @@ impl AnyQuery {
 #[derive(Debug, Clone, From, TryInto)]
 pub enum AnyResponse {
     Nothing(()),
+    Restore(Option<Arc<swarm_model::RestoreRun>>),
+    SilentCopies(Vec<(String, u16)>),
     Cluster(ClusterView),
     Secrets(Arc<Cluster>),
     Capture(StateCapture),

@@ -4,11 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use swarm_model::{
-    DataRules, FallbackFile, NodeId, OperatorRole, Principal, Timestamp, TrashAccess, UndoOptions, Volume,
+    DataRules, FallbackFile, NodeId, OperatorRole, Principal, RestoreRun, Service, Timestamp, TrashAccess,
+    UndoOptions, Volume, parse_exposed_ports,
 };
 
 use super::{Query, QueryInput};
 use crate::placement::{DrainData, MovePlanner, RestorePlan};
+use crate::store::stack_of;
 use crate::views::{ApiError, VolumeView, lookup};
 
 #[derive(Debug, Clone)]
@@ -115,6 +117,52 @@ impl Query for PlanRestore {
             }
         };
         plan.map_err(ApiError::FailedPrecondition)
+    }
+}
+
+#[derive(Debug, Clone)]
+pub struct GetRestore(pub String);
+
+impl Query for GetRestore {
+    type Response = Option<Arc<RestoreRun>>;
+
+    fn execute(self, input: &QueryInput<'_>) -> Result<Self::Response, ApiError> {
+        input.leader().map(|_| input.store.restore_run(&self.0).cloned())
+    }
+}
+
+/// Lists the stack's services with backups whose copy for a verification does not listen yet, each with the port.
+#[derive(Debug, Clone)]
+pub struct ListSilentCopies(pub String);
+
+impl Query for ListSilentCopies {
+    type Response = Vec<(String, u16)>;
+
+    fn execute(self, input: &QueryInput<'_>) -> Result<Self::Response, ApiError> {
+        /// Higher ports usually change at each start.
+        const FIRST_EPHEMERAL_PORT: u16 = 32_768;
+        let (store, observed) = (input.store, input.leader()?.observed);
+        lookup::stack(store, &self.0)?;
+        let listeners = |service: &Service| {
+            let task = store.tasks_of_service(service.id).find(|it| observed.serving.is_running(it.id))?;
+            Some(observed.tasks.get(task.id)?.status.listening_ports().collect::<BTreeSet<_>>())
+        };
+        let missing_port = |original: &Service| {
+            let copy = store.verification_copy(original).filter(|it| store.has_undeclared_ports(it))?;
+            store.single_node_volumes(&original.spec).find(|it| it.backups.is_some())?;
+            let exposed = original.spec.exposed_ports.iter().filter_map(|it| parse_exposed_ports(it));
+            let exposed: BTreeSet<u16> = exposed.filter(|it| it.1 == "tcp").map(|it| *it.0.start()).collect();
+            let open = listeners(copy).unwrap_or_default();
+            // An exposed port may be unused, so any listener will do if the original is not running.
+            let usual = listeners(original).or_else(|| open.is_empty().then(|| exposed.clone()))?;
+            let port = usual.intersection(&exposed).chain(usual.range(..FIRST_EPHEMERAL_PORT)).next()?;
+            (!open.contains(port)).then(|| (original.spec.name.clone(), *port))
+        };
+        Ok(store
+            .services()
+            .filter(|it| stack_of(&it.spec.labels) == Some(&self.0))
+            .filter_map(|it| missing_port(it))
+            .collect())
     }
 }
 

@@ -60,6 +60,8 @@ pub(crate) enum Action {
     },
     RecordClusterBackup {
         failure: Option<String>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        missing_images: Option<String>,
     },
     SetPrivileges {
         profile: PrivilegeProfile,
@@ -466,6 +468,20 @@ pub(crate) enum Action {
     },
     /// Ends an interrupted hold, because an operator accepts its mixed data.
     RemoveHold {
+        id: String,
+    },
+    /// A lost volume continues without a backup.
+    RecordEmptyStart {
+        volume: String,
+    },
+    /// Replaces the other restores of the same volumes.
+    StartRestore(Box<swarm_model::RestoreRun>),
+    AdvanceRestore {
+        id: String,
+        finished_step: Option<swarm_model::OldDataOutcome>,
+        state: swarm_model::RestoreState,
+    },
+    RemoveRestore {
         id: String,
     },
     /// Stops the services of a preview that was restored and has expired.

@@ -14,6 +14,7 @@ mod nodes;
 mod operators;
 mod recovered;
 mod replica_addresses;
+mod restores;
 mod services;
 mod stacks;
 mod tasks;
@@ -195,7 +196,9 @@ impl Store {
             Action::SetDockerSettings { settings } => self.set_docker_settings(stamp, settings),
             Action::SetProxy { settings } => self.update_cluster(stamp, |cluster| cluster.proxy = settings),
             Action::SetClusterBackups { schedule } => self.update_cluster(stamp, |it| it.backups = schedule),
-            Action::RecordClusterBackup { failure } => self.record_cluster_backup(stamp, failure),
+            Action::RecordClusterBackup { failure, missing_images } => {
+                self.record_cluster_backup(stamp, failure, missing_images)
+            }
             Action::SetPrivileges { profile } => {
                 self.update_cluster(stamp, |cluster| cluster.privileges = profile)
             }
@@ -343,7 +346,15 @@ impl Store {
             Action::RecordVerification { stack, has_passed } => {
                 self.record_verification(stamp, &stack, has_passed)
             }
-            Action::SetRebuild { rebuild } => self.update_cluster(stamp, |cluster| cluster.rebuild = rebuild),
+            Action::SetRebuild { rebuild } => self
+                .update_cluster(stamp, |cluster| cluster.rebuild = rebuild)
+                .map(|it| StoreChange::Several(vec![it, StoreChange::Holds])),
+            Action::RecordEmptyStart { volume } => self.record_empty_start(stamp, volume),
+            Action::StartRestore(run) => Ok(self.start_restore(*run)),
+            Action::AdvanceRestore { id, finished_step, state } => {
+                self.advance_restore(&id, finished_step, state)
+            }
+            Action::RemoveRestore { id } => Ok(self.remove_restores(|it| it.id == id)),
             Action::CreateHold(hold) => self.create_hold(stamp, *hold),
             Action::UpdateHold { id, event, volume } => self.update_hold(stamp, &id, event, &volume),
             Action::RemoveHold { id } => self.remove_hold(&id),

@@ -3,7 +3,10 @@
 use std::fmt;
 use std::sync::Arc;
 
-use swarm_model::{Cluster, Image, Node, Timestamp};
+use swarm_model::{
+    BackupContents, Cluster, Image, ListedVolume, MountKind, Node, ServiceSpec, SystemFields, Timestamp,
+    Volume, VolumeScope,
+};
 
 use super::Store;
 use super::stored_object::{ObjectKey, StoredObject};
@@ -94,6 +97,34 @@ impl StateCapture {
                 .put(Arc::new(Cluster { backups: Some(Box::new(schedule)), ..Cluster::clone(cluster) }));
         }
         Self(Arc::new(CaptureData { tables, ..*self.0 }))
+    }
+
+    pub fn contents(&self, missing_images: Vec<String>) -> BackupContents {
+        let specs = || self.0.tables.services.values().filter(|it| !it.removed).map(|it| &*it.service.spec);
+        let list = |volume: &Volume| {
+            let is_own =
+                |kind: &MountKind| matches!(kind, MountKind::Volume { name, .. } if *name == volume.name);
+            let writes = |spec: &ServiceSpec| {
+                spec.task.container.mounts.iter().any(|it| !it.read_only && is_own(&it.kind))
+            };
+            let is_data = volume.labels.project_path().is_none() || specs().any(writes);
+            let users =
+                specs().filter(|spec| is_data && spec.task.container.volumes().any(|it| it == volume.name));
+            ListedVolume {
+                name: volume.name.clone(),
+                services: users.map(|it| it.name.clone()).collect(),
+                is_per_node: volume.scope == VolumeScope::PerNode,
+                schedule: volume.backups.as_ref().map(|it| (it.location.to_string(), it.every)),
+            }
+        };
+        BackupContents {
+            volumes: self.0.tables.volumes.values().filter(|it| !it.removed).map(|it| list(it)).collect(),
+            scheduled_jobs: specs()
+                .filter(|it| it.schedule.is_some() && !it.stopped)
+                .map(|it| it.name.clone())
+                .collect(),
+            missing_images,
+        }
     }
 
     pub fn service_count(&self) -> usize {

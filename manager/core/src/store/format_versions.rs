@@ -52,7 +52,7 @@
 //!   verifications of backups; nodes whose MTU is too small for IPv6; failed volume operations; empty entrypoints
 //!   and unset variables, which clients omit in older formats (`empty_values` in the model).
 //! - 16: the conversion of transient mounts; expected ports and second tries; groups of warm volumes; DNS names;
-//!   dead disks.
+//!   dead disks; restores on the leader; verified volumes; held jobs; the images that a cluster backup lacks.
 
 #[macro_use]
 mod macros;
@@ -118,7 +118,7 @@ enums! {
         #[since(14, "the proxy settings of cluster update")] SetProxy { settings },
         #[since(14, "these settings of docker swarm")] SetDockerSettings { settings },
         #[since(14, "cluster backup --every")] SetClusterBackups { schedule },
-        #[since(14, "cluster backup --every")] RecordClusterBackup { failure },
+        #[since(14, "cluster backup --every")] RecordClusterBackup { failure, #[since(16, "")] missing_images },
         #[since(13, "cluster update --privileges")] SetPrivileges { profile },
         #[since(13, "cluster update --alert-webhook")] SetAlertWebhook {
             url, #[since(14, "cluster update --alert-format")] format
@@ -165,6 +165,10 @@ enums! {
         #[since(15, "holds of volumes")] CreateHold(hold),
         #[since(15, "holds of volumes")] UpdateHold { id, event, volume },
         #[since(15, "holds of volumes")] RemoveHold { id },
+        #[since(16, "restores on the leader")] StartRestore(run),
+        #[since(16, "restores on the leader")] AdvanceRestore { id, finished_step, state },
+        #[since(16, "restores on the leader")] RemoveRestore { id },
+        #[since(16, "restores on the leader")] RecordEmptyStart { volume },
         #[since(15, "restored previews")] ExpirePreview { stack },
         #[since(15, "stack verify")] RecordVerification { stack, has_passed },
         #[since(15, "cluster rebuild")] SetRebuild { rebuild },
@@ -467,7 +471,7 @@ structs! {
         #[since(14, "these settings of docker swarm")] docker_settings,
         #[since(14, "the proxy settings of cluster update")] proxy
     }
-    Rebuild { started_at, backup_at, former_nodes, replacements }
+    Rebuild { started_at, backup_at, former_nodes, replacements, #[since(16, "--hold-jobs")] holds_jobs }
     DockerSettings { subnet_pools, subnet_size, docker_as_sent }
     ProxySettings {
         options, constraints, #[since(16, "--dns-names")] dns_names, #[since(16, "--dns-names")] is_dns_paused
@@ -522,6 +526,7 @@ structs! {
         #[since(7, "--warm-copy")] copies,
         #[since(7, "--warm-copy")] failover,
         #[since(16, "x-swarm.warm_copies")] warm_group,
+        #[since(16, "")] emptied_at,
         #[since(14, "volumes backed by a host path")] host_path,
         #[since(15, "fallback files")] fallback_files,
         #[since(13, "cluster restore with warm (standby) volume copies")] owner_unverified,
@@ -602,10 +607,15 @@ structs! {
         #[since(14, "--preview")] preview,
         #[since(15, "stack verify")] verification
     }
-    Verification { at, has_passed }
+    Verification { at, has_passed, #[since(16, "")] volumes }
     Preview { of, name, expires_at, #[since(15, "")] restored }
     Suspension { cause, since }
     VolumeHold { id, operation, volumes, holder, since, renewal }
+    RestoreRun { id, steps, target, undo_id, purge, by, scope, since, outcomes, state }
+    RestoreStep { volume, node, location, source, backup, is_encrypted, replaces, together }
+    NewOwner { node, volume, epoch, empty_volumes }
+    OldDataOutcome { existed, is_kept, retention_ms }
+    RestoreFailure { kind, reason }
     StackRevision {
         #[since(15, "")] backups,
         at, by, summary, rollback_to, services, networks, volumes, files,
@@ -633,10 +643,13 @@ enums! {
     StackState { Deploying, Done, Failed, RollingBack, RolledBack, Removing }
     PathStorage { Direct, Volume, Upload }
     RestoredPreview { Live, Expired }
-    SuspensionCause { Restore, Import, MixedData, Expired }
+    SuspensionCause { Restore, Import, MixedData, Expired, #[since(16, "--hold-jobs")] Rebuild }
     VolumeOperation { Restore, Import, Undo }
     Holder { Stream(node), Client { arguments, is_scoped, undone_ids } }
     HeldData { Old, Unknown, New }
+    RestoreTarget { Held { stop_timeout }, Unused, OtherNode(owner) }
+    RestoreState { Running, AwaitsKey, Done, Failed(failure) }
+    RestoreFailureKind { Rejected, Denied, Interrupted, TimedOut }
     HoldEvent { Renew, Replacing, Replaced, StreamEnded, Finish }
     ChangeAction { Create, Update, Remove }
     FieldValue { Unset, Hidden, Enabled, Bytes(bytes), Text(text) }

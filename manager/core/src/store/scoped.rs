@@ -29,6 +29,7 @@ impl Store {
             files: all.files.filtered(|file| file.kind != FileKind::Registry && scope.owns(&file.labels)),
             networks: all.networks.filtered(|network| scope.owns(&network.spec.labels)),
             stacks: all.stacks.filtered(|stack| scope.allows_stack(&stack.name)),
+            restores: all.restores.filtered(|run| run.volumes().all(|name| self.owns_volume(scope, name))),
             holds: all.holds.filtered(|hold| hold.volumes.keys().all(|name| self.owns_volume(scope, name))),
             ..Tables::default()
         };

@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use swarm_model::{
     Cluster, FileId, FileObject, HostCertificate, Image, Network, NetworkId, Node, NodeId, NodeRole,
-    OperatorAccount, OperatorId, ServiceId, ServiceSpec, Stack, Task, TaskId, Timestamp, Volume, VolumeHold,
+    OperatorAccount, OperatorId, RestoreRun, ServiceId, ServiceSpec, Stack, Task, TaskId, Timestamp, Volume,
+    VolumeHold,
 };
 
 use super::ServiceRecord;
@@ -42,6 +43,7 @@ pub(super) struct Tables {
     pub stacks: Table<Arc<Stack>>,
     pub certificates: Table<Arc<HostCertificate>>,
     pub holds: Table<Arc<VolumeHold>>,
+    pub restores: Table<Arc<RestoreRun>>,
 }
 
 const CLOCK_TABLE: u8 = 0;
@@ -50,7 +52,7 @@ pub(super) const FORMAT_TABLE: u8 = 13;
 impl Tables {
     /// Lists the tables in export order, each with its number (a fixed key prefix) and the first state format that has
     /// it. Earlier versions reject unknown tables.
-    fn checkpoint_tables(&mut self) -> [(u8, u32, &mut dyn CheckpointTable); 21] {
+    fn checkpoint_tables(&mut self) -> [(u8, u32, &mut dyn CheckpointTable); 22] {
         [
             (CLOCK_TABLE, 0, &mut self.clock),
             (1, 0, &mut self.cluster),
@@ -73,6 +75,7 @@ impl Tables {
             (18, 9, &mut self.stacks),
             (19, 13, &mut self.certificates),
             (20, 15, &mut self.holds),
+            (21, 16, &mut self.restores),
         ]
     }
 
@@ -149,6 +152,7 @@ rows! {
     Arc<Network>: NetworkId = |network| &network.id;
     Arc<OperatorAccount>: OperatorId = |account| &account.id;
     Arc<VolumeHold>: String = |hold| &hold.id;
+    Arc<RestoreRun>: String = |run| &run.id;
 }
 
 impl Row for Arc<Node> {

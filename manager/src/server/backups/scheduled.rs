@@ -1,26 +1,15 @@
 //! Makes the scheduled backups that the core orders. A volume is backed up as if its schedule's author had requested it.
 
-use std::time::Duration;
-
-use futures_util::stream::{self, StreamExt};
 use swarm_manager_core::api::GetVolume;
 use swarm_manager_core::background::{BackupGroup, WorkResult};
 use swarm_model::{BackupSchedule, FirstBackup, Principal, Timestamp};
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 use swarm_proto::v1::from_task::Message as TaskReply;
-use swarm_proto::v1::task_streams_client::TaskStreamsClient;
-use swarm_proto::v1::task_streams_server::TaskStreamsServer;
-use swarm_proto::v1::to_task::Message as TaskRequest;
-use tokio::sync::oneshot;
-use tonic::{Request, Status};
+use tonic::Extensions;
 
 use crate::operations::Operations;
 use crate::server::failed_streams::RecordsOwnFailure;
-use crate::server::task_streams::TaskStreamCalls;
-
-/// The longest time without a report from the node, which sends none while it reads a backup back.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(48 * 3600);
 
 impl Operations {
     pub async fn back_up_cluster(&self, schedule: &BackupSchedule) -> WorkResult {
@@ -66,7 +55,7 @@ impl Operations {
             group: Some(group),
             now: 0,
         };
-        let created = self.request_on_node(schedule, What::BackUpVolume(backup)).await?;
+        let created = self.request_as_author(schedule, What::BackUpVolume(backup)).await?;
         Ok(created
             .into_iter()
             .next_back()
@@ -89,7 +78,7 @@ impl Operations {
             .await
             .map_err(|error| error.to_string())?;
         let list = v1::ListBackups { name, place, may_be_empty: true, ..Default::default() };
-        let backups = self.request_on_node(schedule, What::ListBackups(list)).await?;
+        let backups = self.request_as_author(schedule, What::ListBackups(list)).await?;
         if !backups.iter().any(|backup| is_foreign(backup, view.volume.created_at)) {
             return Ok(());
         }
@@ -112,41 +101,21 @@ impl Operations {
     }
 
     /// Sends a request with the permissions of the schedule's author. Returns the backups that the node reports.
-    async fn request_on_node(
+    async fn request_as_author(
         &self,
         schedule: &BackupSchedule,
         what: What,
     ) -> Result<Vec<v1::Backup>, String> {
-        let begin = v1::BeginTaskStream { task: String::new(), what: Some(what) };
-        let begin = v1::ToTask { message: Some(TaskRequest::Begin(begin)) };
-        // Dropping this future closes the request stream, which cancels the backup on the node.
-        let (_keep_open, closed) = oneshot::channel::<()>();
-        let until_closed = stream::once(closed).filter_map(|_| std::future::ready(None));
-        let mut request = Request::new(stream::iter([begin]).chain(until_closed));
-        schedule.by.clone().map(|by| request.extensions_mut().insert(by));
-        request.extensions_mut().insert(RecordsOwnFailure);
-        let calls = TaskStreamCalls { operations: self.clone(), forwarder: self.forwarder() };
-        let status_text = |status: Status| status.message().to_owned();
-        let mut client = TaskStreamsClient::new(TaskStreamsServer::new(calls));
-        let mut responses = client.copy(request).await.map_err(status_text)?.into_inner();
-        let (mut reason, mut backups) = (String::new(), Vec::new());
-        let timed_out =
-            |_| format!("the node reported no progress for {} hours", IDLE_TIMEOUT.as_secs() / 3600);
-        while let Some(message) = tokio::time::timeout(IDLE_TIMEOUT, responses.message())
-            .await
-            .map_err(timed_out)?
-            .map_err(status_text)?
-        {
-            match message.message {
-                Some(TaskReply::Stderr(text)) => reason.push_str(&String::from_utf8_lossy(&text)),
-                Some(TaskReply::Backup(backup)) => backups.push(backup),
-                Some(TaskReply::Refused(rejection)) => return Err(rejection.reason),
-                Some(TaskReply::Ended(ended)) if ended.exit_code == 0 => return Ok(backups),
-                Some(TaskReply::Ended(_)) => return Err(reason),
-                _ => {}
+        let (mut caller, mut backups) = (Extensions::new(), Vec::new());
+        schedule.by.clone().map(|by| caller.insert(by));
+        caller.insert(RecordsOwnFailure);
+        let collect = |reply| {
+            if let TaskReply::Backup(backup) = reply {
+                backups.push(backup);
             }
-        }
-        Err("the volume's node aborted the backup".to_owned())
+        };
+        self.request_on_node(caller, what, collect).await.map_err(|status| status.message().to_owned())?;
+        Ok(backups)
     }
 }
 
@@ -158,6 +127,7 @@ fn is_foreign(backup: &v1::Backup, volume_created_at: Timestamp) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
 
     use super::*;
 

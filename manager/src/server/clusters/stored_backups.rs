@@ -1,5 +1,5 @@
 //! Stores backups of the cluster state in a backup location, as an encrypted tar archive with the backup file and
-//! the list of its image layers.
+//! the lists of its image layers and volumes.
 //!
 //! The file itself is not encrypted with the unlock key, so that rotating that key cannot make the backups unreadable.
 //! It exists only in memory until the worker has encrypted it.
@@ -14,7 +14,7 @@ use swarm_backup::{
 use swarm_manager_core::api::{
     CaptureState, GetSecrets, ReadSecret, RecordClusterBackup, StateCapture, check_cluster_backup,
 };
-use swarm_model::{BackupLocation, BackupSchedule, Cluster, Principal};
+use swarm_model::{BackupContents, BackupLocation, BackupSchedule, Cluster, Principal};
 use swarm_proto::task_stream::CHUNK_BYTES;
 use swarm_proto::v1;
 use tonic::Status;
@@ -42,6 +42,18 @@ impl Operations {
         Ok(BackupSchedule { has_images, ..wire.try_into().map_err(from_convert_error)? })
     }
 
+    /// The first backup of a schedule is made before the schedule exists, so it cannot record the images that it lacks.
+    pub(in crate::server) async fn with_missing_images(
+        &self,
+        mut schedule: BackupSchedule,
+    ) -> Result<BackupSchedule, OperationError> {
+        if schedule.has_images {
+            let images = self.images.snapshot(&self.query(&Principal::Manager, CaptureState).await?).await?;
+            schedule.inconsistency = Some(images.summary.incomplete.join(", ")).filter(|it| !it.is_empty());
+        }
+        Ok(schedule)
+    }
+
     /// Stores a backup. If the location is that of the schedule, the backup counts as the schedule's last one.
     pub(in crate::server) async fn store_cluster_backup(
         &self,
@@ -49,6 +61,16 @@ impl Operations {
     ) -> Result<v1::ClusterBackups, Status> {
         check_cluster_backup(settings).map_err(OperationError::from)?;
         let _only_backup = BACKUP_LOCK.lock().await;
+        match self.try_cluster_backup(settings).await {
+            // The second attempt fetches those blobs from other managers, or omits their images.
+            Err(status) if self.images.discard_damaged_blobs(status.message()).await => {
+                self.try_cluster_backup(settings).await
+            }
+            result => result,
+        }
+    }
+
+    async fn try_cluster_backup(&self, settings: &BackupSchedule) -> Result<v1::ClusterBackups, Status> {
         let cluster = self.query(&Principal::Manager, GetSecrets).await?;
         let destination = self.backup_destination(&cluster, &settings.location).await?;
         let (mut capture, now) =
@@ -76,6 +98,7 @@ impl Operations {
             images.iter().flat_map(|it| layers_of(it, &settings.recipients)).collect();
         let listed = images.as_ref().map(|_| layers.iter().map(|it| it.layer.clone()).collect());
         let at_micros = now.as_micros();
+        let incomplete = images.iter().flat_map(|it| it.summary.incomplete.clone()).collect();
         let task = BackupOperation::PutCluster {
             at_micros,
             retention,
@@ -83,12 +106,13 @@ impl Operations {
             layers,
         };
         let stored = store(&Job { destination, name: directory(&cluster), task }, move || {
-            pack(&capture, listed, at_micros)
+            pack(&capture, listed, incomplete, at_micros)
         })
         .await;
         let stored = stored.map_err(|error| self.location_error(&error))?;
-        let missing = images.map(|it| it.summary.incomplete.join(", ")).filter(|names| !names.is_empty());
-        let missing = missing.map(|names| {
+        let missing_images =
+            images.map(|it| it.summary.incomplete.join(", ")).filter(|names| !names.is_empty());
+        let missing = missing_images.as_ref().map(|names| {
             format!(
                 "no older backup is deleted, because this one lacks images whose data no manager has: {names}"
             )
@@ -98,7 +122,7 @@ impl Operations {
             tracing::warn!(warning, "backed up the cluster state with a warning");
         }
         if cluster.backups.as_ref().is_some_and(|schedule| schedule.location == settings.location) {
-            self.command(Principal::Manager, RecordClusterBackup(None)).await?;
+            self.command(Principal::Manager, RecordClusterBackup { failure: None, missing_images }).await?;
         }
         Ok(v1::ClusterBackups { warning, ..wire_backups(&cluster, vec![stored.backup]) })
     }
@@ -173,15 +197,23 @@ async fn store(
 }
 
 /// The state comes first, because released clients read only the first file.
-fn pack(capture: &StateCapture, layers: Option<Vec<Layer>>, at_micros: u64) -> io::Result<Vec<u8>> {
+fn pack(
+    capture: &StateCapture,
+    layers: Option<Vec<Layer>>,
+    missing_images: Vec<String>,
+    at_micros: u64,
+) -> io::Result<Vec<u8>> {
     let mut state = Vec::new();
     backup::write(capture, None, None, &mut |bytes| {
         state.extend(bytes);
         true
     })?;
     let layers = layers.map(|it| serde_json::to_vec(&it)).transpose()?;
+    let contents = (BackupContents::FILE, serde_json::to_vec(&capture.contents(missing_images))?);
     let mut archive = tar::Builder::new(Vec::new());
-    for (name, content) in [(FILE_NAME, state)].into_iter().chain(layers.map(|it| (Layer::LIST_FILE, it))) {
+    for (name, content) in
+        [(FILE_NAME, state)].into_iter().chain(layers.map(|it| (Layer::LIST_FILE, it))).chain([contents])
+    {
         let mut header = tar::Header::new_gnu();
         header.set_size(content.len() as u64);
         header.set_mode(0o600);

@@ -6,7 +6,7 @@ use percent_encoding::percent_decode_str;
 use roxmltree::{Document, Node};
 
 pub(super) struct Page {
-    /// The key and the size in bytes of each object.
+    /// The key and the size in bytes of each object. A common prefix ends in `/`, and has no size.
     pub objects: Vec<(String, u64)>,
     pub continuation_token: Option<String>,
 }
@@ -22,8 +22,13 @@ pub(super) fn parse_page(body: &str) -> io::Result<Page> {
     let root = document.root_element();
     let is_encoded = child_text(root, "EncodingType") == Some("url");
     let mut objects = Vec::new();
-    for object in root.children().filter(|child| child.tag_name().name() == "Contents") {
-        let mut key = required_child_text(object, "Key")?.to_owned();
+    for object in root.children() {
+        let field = match object.tag_name().name() {
+            "Contents" => "Key",
+            "CommonPrefixes" => "Prefix",
+            _ => continue,
+        };
+        let mut key = required_child_text(object, field)?.to_owned();
         if is_encoded {
             key = percent_decode_str(&key.replace('+', " ")).decode_utf8_lossy().into_owned();
         }

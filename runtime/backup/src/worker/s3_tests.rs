@@ -56,6 +56,7 @@ impl Client {
             recipients: Vec::new(),
             expected_bytes: 0,
             is_incomplete: false,
+            is_empty: false,
         };
         let created: PutResult = serde_json::from_slice(&self.run(task, archive, FrameKind::End)?[0])?;
         assert_eq!(created.undeleted, None);

@@ -2,6 +2,7 @@
 //!
 //! The rebuilt cluster records its own progress, so a repeated command skips the steps that are done.
 
+mod forecast;
 mod report;
 mod volumes;
 
@@ -19,16 +20,18 @@ use crate::client::Client;
 use crate::commands::overview::backups::writable_binds;
 use crate::commands::recovery::confirm;
 use crate::commands::recovery::source::ClusterBackup;
+use crate::commands::volume::backup::all_volumes;
+use crate::commands::volume::restore_lost::is_lost;
 use crate::context::{ContextEntry, ContextStore, check_name};
 use crate::failure::{Failure, Result};
 
 pub async fn rebuild(args: &RebuildArgs) -> Result<()> {
     let (contexts, packages) = (ContextStore::open()?, check_arguments(&args.new)?);
     check_context(&contexts, args)?;
-    let backup = ClusterBackup::find(&args.from, &args.access).await?;
+    let backup = ClusterBackup::find(&args.from, &args.access).await?.with_volume_backups(Vec::new()).await?;
     let state = backup.header.state.clone().unwrap_or_default();
     let managers = manager_count(args, state.managers.len())?;
-    report::print_backups(&backup);
+    forecast::print(&backup, args.hold_jobs)?;
     backup.check_layers()?;
     let hosts = Host::probe_all(&args.new.hosts, args.new.install.accept_new_host_keys).await?;
     let running = running_daemons(&hosts).await?;
@@ -44,8 +47,12 @@ pub async fn rebuild(args: &RebuildArgs) -> Result<()> {
         .try_for_each(|host| contexts.add_ssh_host(&args.name, &state.cluster_id, &host.destination))?;
     contexts.set_current(Some(&args.name))?;
     let manager = &daemons[0].client;
+    prepare_jobs(manager, &backup, args.hold_jobs).await?;
     let rebuild = join_nodes(&hosts, &daemons, managers, args).await?;
     report::print_nodes(manager, &rebuild).await?;
+    let backup = backup
+        .with_volume_backups(all_volumes(manager).await?.into_iter().map(|it| it.name).collect())
+        .await?;
     let outcomes = volumes::restore_all(manager, &backup, &rebuild).await?;
     release_pinned_services(manager, &rebuild).await?;
     report::finish(manager, &backup, &rebuild, &outcomes, args).await
@@ -132,6 +139,25 @@ async fn restore_state(
     Ok(())
 }
 
+/// Runs while the nodes are still paused, so that no job has started.
+async fn prepare_jobs(manager: &Client, backup: &ClusterBackup, holds_jobs: bool) -> Result<()> {
+    manager
+        .retry(|| async { manager.clusters().get_backups(v1::GetClusterBackupsRequest::default()).await })
+        .await?;
+    if holds_jobs {
+        crate::older_managers::require_format(manager, swarm_model::RestoreRun::FORMAT, "--hold-jobs")
+            .await?;
+        let request = v1::ContinueRebuildRequest { step: Step::HoldJobs.into() };
+        manager.retry(|| async { manager.clusters().continue_rebuild(request).await }).await?;
+    }
+    if backup.contents.is_none() {
+        let jobs =
+            manager.list_service_specs().await?.into_iter().filter(|it| it.schedule.is_some() && !it.stopped);
+        forecast::print_jobs(&jobs.map(|it| it.name).collect::<Vec<_>>(), holds_jobs);
+    }
+    Ok(())
+}
+
 async fn join_nodes(
     hosts: &[Host],
     daemons: &[DaemonConnection],
@@ -161,20 +187,27 @@ async fn join_nodes(
         .ok_or_else(|| Failure::failed("the rebuild was confirmed while this command ran"))
 }
 
-/// Relocates the services that wait for a former node although they keep no data there, e.g. because they read its files.
+/// Relocates the services that wait for a former node although nothing can be restored, e.g. a per-node volume.
 async fn release_pinned_services(manager: &Client, rebuild: &v1::Rebuild) -> Result<()> {
+    let volumes = all_volumes(manager).await?;
     for service in manager.list_services().await? {
         let pinned = service.data.iter().filter(|it| rebuild.replacements.contains_key(&it.node_id));
         let slots: Vec<u32> = pinned.map(|it| it.slot).collect();
-        let has_data =
-            |it: &v1::ServiceSpec| it.volume_mounts().next().is_some() || writable_binds(it).next().is_some();
+        let has_data = |spec: &v1::ServiceSpec| {
+            // A relocation would abandon a single volume, even a restored one.
+            let mut mounted = volumes.iter().filter(|it| it.services.contains(&spec.name));
+            mounted.any(|it| is_lost(it) || !it.unregistered && it.scope() == v1::VolumeScope::Single)
+                || writable_binds(spec).next().is_some()
+        };
         if slots.is_empty() || service.spec.as_ref().is_none_or(has_data) {
             continue;
         }
         let (name, request) =
             (service.name(), v1::RelocateServiceRequest { service_id: service.id.clone(), slots });
         match manager.services().relocate(request).await {
-            Ok(_) => eprintln!("warning: service {name} starts without the host files of its former node"),
+            Ok(_) => eprintln!(
+                "warning: service {name} starts without the host files and per-node volumes of its former node"
+            ),
             Err(status) => eprintln!("warning: cannot relocate service {name}: {}", status.message()),
         }
     }

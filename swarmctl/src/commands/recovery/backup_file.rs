@@ -5,14 +5,14 @@ use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::path::Path;
 
-use swarm_backup::Layer;
+use serde::de::DeserializeOwned;
 
 use crate::failure::{Failure, Result};
 
 const AGE_MAGIC: &[u8] = b"age-encryption.org/";
 const TAR_BLOCK_BYTES: usize = 512;
 
-const MAX_LAYER_LIST_BYTES: u64 = 32 << 20;
+const MAX_ATTACHMENT_BYTES: u64 = 32 << 20;
 
 /// Returns the bytes of the plain backup file. `keys` is the content of an age identity file.
 pub fn open(path: &Path, keys: &str) -> Result<Box<dyn Read + Send>> {
@@ -23,15 +23,15 @@ pub fn open(path: &Path, keys: &str) -> Result<Box<dyn Read + Send>> {
     }
 }
 
-/// Returns the image layers that the backup's location should have, or `None` if the backup was made without them.
-pub fn layers(path: &Path, keys: &str) -> Result<Option<Vec<Layer>>> {
+/// Returns a JSON file that the leader has stored beside the state, or `None` if the backup has no such file.
+pub fn attachment<T: DeserializeOwned>(path: &Path, keys: &str, name: &str) -> Result<Option<T>> {
     if !is_encrypted(path) {
         return Ok(None);
     }
     for entry in tar::Archive::new(zstd::Decoder::new(decrypt(path, keys)?)?).entries()? {
         let entry = entry?;
-        if *entry.path_bytes() == *Layer::LIST_FILE.as_bytes() {
-            return Ok(serde_json::from_reader(BufReader::new(entry.take(MAX_LAYER_LIST_BYTES)))
+        if *entry.path_bytes() == *name.as_bytes() {
+            return Ok(serde_json::from_reader(BufReader::new(entry.take(MAX_ATTACHMENT_BYTES)))
                 .map_err(io::Error::from)?);
         }
     }

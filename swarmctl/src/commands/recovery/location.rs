@@ -3,7 +3,7 @@
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use swarm_backup::{Backup, CLUSTER_PREFIX, Catalog, Credentials, Destination};
+use swarm_backup::{Backup, CLUSTER_PREFIX, Catalog, Credentials, Destination, layer_directory};
 use swarm_compose::key_text;
 use swarm_model::BackupLocation;
 use swarm_proto::v1;
@@ -14,6 +14,7 @@ use crate::output::time_ago;
 
 /// The secret through which nodes get the operator's keys during a rebuild, if the cluster's own keys fail.
 const KEYS_SECRET: &str = "swarm-rebuild-keys";
+const MAX_SEARCHED_DIRECTORIES: usize = 100;
 const MAX_CREDENTIALS_BYTES: u64 = 64 << 10;
 
 pub struct Location {
@@ -28,12 +29,16 @@ impl Location {
     /// `text` is `PLACE`, `PLACE/_cluster-ID` or `PLACE/_cluster-ID/FILE`. Without a file, selects the newest verified one.
     pub fn find(text: &str, access: &BackupAccessArgs) -> Result<(Self, Backup)> {
         let (root, cluster, file) = split(text);
-        let (place, destination) = parse(root, access)?;
-        let catalog = Catalog::read(destination).map_err(|error| {
-            Failure::failed(format!("cannot list {root}"))
-                .cause(error.to_string())
-                .hint("check the location, --endpoint, --region and the keys")
-        })?;
+        let from_environment = Defaults::from_environment(access);
+        let (place, mut catalog) = match list_clusters(root, access, &from_environment) {
+            // Scripts may set these variables for other programs, and rely on the first profile and the default region.
+            Err(failure) if from_environment != Defaults::default() => {
+                let found = list_clusters(root, access, &Defaults::default()).map_err(|_| failure)?;
+                eprintln!("warning: ignoring AWS_PROFILE and AWS_REGION, with which {root} cannot be listed");
+                found
+            }
+            listed => listed?,
+        };
         let is_wanted =
             |it: &Backup| file.map_or(!it.is_unverified, |file| it.file_name() == file || it.name == file);
         let clusters = catalog
@@ -43,7 +48,11 @@ impl Location {
             .filter_map(|(name, all)| Some((name.to_owned(), all.into_iter().rfind(is_wanted)?)))
             .collect();
         if let [(directory, backup)] = &found[..] {
+            catalog.load(&layer_directory(directory)).map_err(|error| list_failure(root, &error))?;
             return Ok((Self { place, catalog, directory: directory.clone() }, backup.clone()));
+        }
+        if found.is_empty() {
+            load_nested_clusters(&mut catalog);
         }
         let others = catalog.backups().filter(|(name, _)| name.contains(CLUSTER_PREFIX));
         let others: Vec<String> = others
@@ -66,17 +75,79 @@ impl Location {
     pub fn around(file: &Path) -> Result<Option<Self>> {
         let file = std::fs::canonicalize(file)?.to_string_lossy().into_owned();
         let (root, Some(directory), Some(_)) = split(&file) else { return Ok(None) };
-        if !Path::new(root).join(swarm_backup::layer_directory(directory)).try_exists()? {
+        if !Path::new(root).join(layer_directory(directory)).try_exists()? {
             return Ok(None);
         }
-        let catalog =
-            Catalog::read(local_directory(root)).map_err(|error| Failure::unreadable(root, error))?;
+        let mut catalog = Catalog::new(local_directory(root));
+        catalog.load(&layer_directory(directory)).map_err(|error| Failure::unreadable(root, error))?;
         Ok(Some(Self {
             place: v1::BackupPlace { to: root.to_owned(), ..Default::default() },
             catalog,
             directory: directory.to_owned(),
         }))
     }
+
+    /// Also looks at the directories that are named like the volumes of a stack, or at any if no names are known.
+    pub fn load_volumes(&mut self, mut names: Vec<String>, knows_names: bool) -> Result<()> {
+        let directories = self.catalog.find_directories("", "").unwrap_or_default().into_iter();
+        let others = directories
+            .filter(|it| !names.contains(it) && it.find(['_', '.']).map_or(!knows_names, |at| at > 0))
+            .take(MAX_SEARCHED_DIRECTORIES);
+        names.extend(others.filter(|it| self.catalog.has_backups(it)).collect::<Vec<_>>());
+        names
+            .iter()
+            .try_for_each(|it| self.catalog.load(it))
+            .map_err(|error| list_failure(&self.place.to, &error))
+    }
+}
+
+/// The settings that no flag gives.
+#[derive(Default, PartialEq)]
+struct Defaults {
+    profile: Option<String>,
+    region: Option<String>,
+}
+
+impl Defaults {
+    fn from_environment(access: &BackupAccessArgs) -> Self {
+        let variable =
+            |name| Some(key_text::trim(&std::env::var(name).ok()?).to_owned()).filter(|it| !it.is_empty());
+        Self {
+            profile: variable("AWS_PROFILE")
+                .filter(|_| access.credentials.is_some() || variable("AWS_ACCESS_KEY_ID").is_none()),
+            region: variable("AWS_REGION")
+                .or_else(|| variable("AWS_DEFAULT_REGION"))
+                .filter(|_| access.region.is_empty()),
+        }
+    }
+}
+
+fn list_clusters(
+    root: &str,
+    access: &BackupAccessArgs,
+    defaults: &Defaults,
+) -> Result<(v1::BackupPlace, Catalog)> {
+    let (place, destination) = parse(root, access, defaults)?;
+    let mut catalog = Catalog::new(destination);
+    let found = catalog
+        .find_directories("", CLUSTER_PREFIX)
+        .and_then(|all| all.iter().try_for_each(|it| catalog.load(it)));
+    found.map(|()| (place, catalog)).map_err(|error| list_failure(root, &error))
+}
+
+/// Looks one level deeper, for the hint of an error.
+fn load_nested_clusters(catalog: &mut Catalog) {
+    for parent in catalog.find_directories("", "").into_iter().flatten().take(MAX_SEARCHED_DIRECTORIES) {
+        for name in catalog.find_directories(&parent, CLUSTER_PREFIX).into_iter().flatten() {
+            drop(catalog.load(&format!("{parent}/{name}")));
+        }
+    }
+}
+
+fn list_failure(root: &str, error: &std::io::Error) -> Failure {
+    Failure::failed(format!("cannot list {root}"))
+        .cause(error.to_string())
+        .hint("check the location, --endpoint, --region and the keys")
 }
 
 fn split(text: &str) -> (&str, Option<&str>, Option<&str>) {
@@ -90,17 +161,23 @@ fn local_directory(path: &str) -> Destination {
     Destination::Directory { path: path.into(), shared: Vec::new(), protected_path: PathBuf::new() }
 }
 
-fn parse(root: &str, access: &BackupAccessArgs) -> Result<(v1::BackupPlace, Destination)> {
+fn parse(
+    root: &str,
+    access: &BackupAccessArgs,
+    defaults: &Defaults,
+) -> Result<(v1::BackupPlace, Destination)> {
     let secret = if root.starts_with('/') { "" } else { KEYS_SECRET };
-    let location =
-        BackupLocation::parse(root, &access.endpoint, &access.region, secret).map_err(Failure::usage)?;
+    let region = defaults.region.as_ref().filter(|_| !secret.is_empty()).unwrap_or(&access.region);
+    let location = BackupLocation::parse(root, &access.endpoint, region, secret).map_err(Failure::usage)?;
     let place = v1::BackupPlace::from(&location);
     let BackupLocation::Bucket { bucket, prefix, endpoint, region, .. } = location else {
         return Ok((place, local_directory(root)));
     };
     let keys = read_keys(access.credentials.as_deref())?;
-    let credentials =
-        Credentials::parse(&keys).map_err(|reason| Failure::usage("invalid S3 keys").cause(reason))?;
+    let credentials = Credentials::parse_profile(&keys, defaults.profile.as_deref()).map_err(|reason| {
+        let profile = defaults.profile.as_ref().map(|it| format!(" for AWS_PROFILE {it:?}"));
+        Failure::usage(format!("invalid S3 keys{}", profile.unwrap_or_default())).cause(reason)
+    })?;
     // The servers get only the profile that is used.
     let place = v1::BackupPlace { credentials: credentials.to_file().into(), ..place };
     Ok((place, Destination::Bucket { endpoint, region, bucket, prefix, credentials }))

@@ -4,6 +4,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use swarm_backup::{Layer, layer_directory};
+use swarm_model::BackupContents;
 use swarm_proto::backup::BackupDecoder;
 use swarm_proto::v1;
 use swarm_proto::v1::local_client::LocalClient;
@@ -27,6 +28,7 @@ pub struct ClusterBackup {
     pub name: String,
     pub header: v1::BackupHeader,
     pub location: Option<Location>,
+    pub contents: Option<BackupContents>,
     /// The age private keys.
     pub identity: String,
     path: PathBuf,
@@ -38,11 +40,13 @@ pub struct ClusterBackup {
 impl ClusterBackup {
     pub fn from_file(path: &Path, identity: Option<&Path>) -> Result<Self> {
         let identity = read_identity(identity.filter(|_| backup_file::is_encrypted(path)))?;
-        let (header, layers) = (read_header(path, &identity)?, backup_file::layers(path, &identity)?);
+        let (header, layers) =
+            (read_header(path, &identity)?, backup_file::attachment(path, &identity, Layer::LIST_FILE)?);
         let location = if layers.is_some() { Location::around(path)? } else { None };
         Ok(Self {
             name: path.display().to_string(),
             header,
+            contents: backup_file::attachment(path, &identity, BackupContents::FILE)?,
             location,
             identity,
             path: path.to_owned(),
@@ -66,6 +70,20 @@ impl ClusterBackup {
             Ok(backup)
         };
         tokio::task::spawn_blocking(find).await.map_err(std::io::Error::other)?
+    }
+
+    /// Lists the backups of the named volumes, of those that the cluster had, and of those that it may have got since.
+    pub async fn with_volume_backups(mut self, mut names: Vec<String>) -> Result<Self> {
+        let load = move || {
+            names.extend(self.contents.iter().flat_map(|it| &it.volumes).map(|it| it.name.clone()));
+            self.location
+                .iter_mut()
+                .try_for_each(|it| {
+                    it.load_volumes(names.clone(), self.contents.is_some() || !names.is_empty())
+                })
+                .map(|()| self)
+        };
+        tokio::task::spawn_blocking(load).await.map_err(std::io::Error::other)?
     }
 
     fn download(source: &str, access: &BackupAccessArgs) -> Result<Self> {

@@ -3,9 +3,10 @@
 //! Each volume is restored on the node of its original, which reaches the backup location and meets the constraints.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use swarm_model::Verification;
+use swarm_model::restore::plan::Strictness;
+use swarm_model::{RestoreRun, Verification};
 use swarm_proto::v1;
 use swarm_proto::v1::verify_stack_request::Step;
 
@@ -13,11 +14,14 @@ use crate::cli::{StackVerifyArgs, WaitArgs};
 use crate::client::Client;
 use crate::commands::doctor::hostname;
 use crate::commands::overview::backups::is_project_input;
-use crate::commands::stack_restore::volumes::{VolumePair, mounted_together};
-use crate::commands::volume::backup::{self, instants};
+use crate::commands::restore::plan::{self, Source};
+use crate::commands::restore::run::Restore;
+use crate::commands::stack_restore::volumes::mounts_volume;
+use crate::commands::volume::backup;
 use crate::deploy::progress::{FollowUntil, Rollout, await_removal, await_rollout, tasks_of};
 use crate::failure::{Failure, FailureCode, Result};
 use crate::interrupt::wait_for_ctrl_c;
+use crate::older_managers::has_format;
 use crate::output::{format_memory, time_ago};
 use crate::task_stream::copy::VolumeImport;
 
@@ -27,6 +31,12 @@ const SPARE_MEMORY_DIVISOR: u64 = 10;
 /// The time after `--timeout` at which the managers remove a copy whose client has died.
 const REMOVAL_DELAY: Duration = Duration::from_mins(1);
 const REMOVAL_TIMEOUT: Duration = Duration::from_mins(10);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long the services must keep listening.
+const STABLE_PERIOD: Duration = Duration::from_secs(5);
+/// An application may exit a few times while its database recovers.
+const MAX_RESTARTS: u32 = 5;
 
 struct Verifier<'a> {
     client: &'a Client,
@@ -59,7 +69,9 @@ pub async fn run(client: &Client, args: &StackVerifyArgs) -> Result<()> {
         Some(outcome) => verifier
             .step(if outcome.is_ok() { Step::RecordSuccess } else { Step::RecordFailure })
             .await
-            .map(drop),
+            .map(|it| {
+                it.stack.iter().flat_map(|it| &it.verification).for_each(|it| verifier.print_coverage(it))
+            }),
         None => Err(Failure::failed("the verification was cancelled")),
     };
     let removed = verifier.remove_copy().await;
@@ -166,14 +178,7 @@ impl<'a> Verifier<'a> {
 
     async fn restore_and_start(&self) -> Result<()> {
         let (scheduled, others): (Vec<_>, Vec<_>) = self.volumes.iter().partition(|it| it.backups.is_some());
-        let pairs = scheduled.into_iter().map(|it| VolumePair {
-            target: it,
-            source_name: it.name.clone(),
-            source: Some(it),
-        });
-        for group in mounted_together(pairs.collect()) {
-            self.restore_group(&group.iter().map(|it| it.target).collect::<Vec<_>>()).await?;
-        }
+        self.restore(&scheduled).await?;
         for volume in others {
             if !is_project_input(volume, &self.specs) {
                 eprintln!("warning: volume {} starts empty, because it has no backup schedule", volume.name);
@@ -193,40 +198,28 @@ impl<'a> Verifier<'a> {
         self.start().await
     }
 
-    async fn restore_group(&self, volumes: &[&v1::Volume]) -> Result<()> {
-        let place = |volume: &v1::Volume| volume.backups.as_ref().and_then(|it| it.place.clone());
-        let mut lists = Vec::new();
+    async fn restore(&self, volumes: &[&v1::Volume]) -> Result<()> {
+        let mut sources = Vec::new();
         for volume in volumes {
-            let request = v1::ListBackups {
-                name: volume.name.clone(),
-                place: place(volume),
-                may_be_empty: true,
-                ..Default::default()
-            };
-            lists.push(backup::fetch_backups(self.client, request).await?);
+            let name = Verification::copy_of_object(&self.args.name, &volume.name);
+            let request =
+                v1::RestoreStep { name, node: volume.owner_id.clone(), ..plan::scheduled_request(volume) };
+            sources.push(Source::list(self.client, request).await?.for_volume(
+                volume,
+                Some(volume),
+                &self.specs,
+            ));
         }
-        let lists: Vec<_> =
-            volumes.iter().zip(&lists).map(|(volume, all)| (&*volume.name, &all[..])).collect();
-        let choice = instants::choose(
-            &lists,
-            None,
-            volumes.iter().map(|it| instants::max_lag(it)).max().unwrap_or(0),
-        )?;
-        choice.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-        for (volume, chosen) in volumes.iter().zip(choice.backups) {
-            eprintln!("restoring backup {} of {} (taken {})", chosen.name, volume.name, time_ago(chosen.at));
-            let request = v1::RestoreVolume {
-                name: Verification::copy_of_object(&self.args.name, &volume.name),
-                of: volume.name.clone(),
-                node: volume.owner_id.clone(),
-                place: place(volume),
-                backup: chosen.name,
-                identity: self.identity.clone(),
-                ..Default::default()
-            };
-            backup::download(self.client, request).await?;
+        let steps = plan::choose_all(&sources, Strictness::Strict)?;
+        for plan::Step { request, backup } in &steps {
+            eprintln!(
+                "restoring backup {} of {} (taken {})",
+                backup.name,
+                request.of,
+                time_ago(backup.at.as_micros())
+            );
         }
-        Ok(())
+        Restore::new(self.client, &steps, None, &self.identity, true).run().await
     }
 
     async fn start(&self) -> Result<()> {
@@ -242,10 +235,36 @@ impl<'a> Verifier<'a> {
         };
         let (names, wait) =
             (stack.services.clone(), WaitArgs { detach: false, quiet: false, timeout: self.args.timeout });
+        let started_at = Instant::now();
+        let mut services = self.client.list_services().await?;
+        services.retain(|it| names.iter().any(|name| name == it.name()));
+        let restored: Vec<_> = self
+            .volumes
+            .iter()
+            .filter(|it| it.backups.is_some())
+            .map(|it| Verification::copy_of_object(&self.args.name, &it.name))
+            .collect();
+        let users: Vec<_> = services
+            .iter()
+            .filter(|it| it.spec.iter().any(|spec| restored.iter().any(|it| mounts_volume(spec, it))))
+            .collect();
+        let writes = |spec: &v1::ServiceSpec, name: &str| {
+            spec.schedule.is_none() && spec.volume_mounts().any(|it| it.1 == name && !it.0.read_only)
+        };
+        let has_writer = self
+            .volumes
+            .iter()
+            .any(|it| it.backups.is_some() && self.specs.iter().any(|spec| writes(spec, &it.name)));
+        let starts_writer =
+            users.iter().flat_map(|it| &it.spec).any(|spec| restored.iter().any(|it| writes(spec, it)));
+        if users.is_empty() || has_writer && !starts_writer {
+            return Err(Failure::failed("none of the services that keep this data can run in a copy"));
+        }
         await_rollout(self.client, stack, &rollout, &wait).await?;
-        for service in
-            self.client.list_services().await?.iter().filter(|it| names.iter().any(|name| name == it.name()))
-        {
+        if has_format(self.client, RestoreRun::FORMAT).await? {
+            self.await_listeners(&users, started_at).await?;
+        }
+        for service in &services {
             if let Some(reason) =
                 tasks_of(self.client, service).await?.iter().find_map(crate::progress::unhealthy_reason)
             {
@@ -253,6 +272,65 @@ impl<'a> Verifier<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Waits until the services with restored data listen, e.g. after a database's recovery, and then stay up.
+    async fn await_listeners(&self, services: &[&v1::Service], started_at: Instant) -> Result<()> {
+        let (mut stable_since, mut exits, mut restarts) =
+            (Instant::now(), self.count_exits(services).await?, 0);
+        while stable_since.elapsed() < STABLE_PERIOD {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let mut obstacles = self.step(Step::CheckListeners).await?.warnings;
+            let before = std::mem::replace(&mut exits, self.count_exits(services).await?);
+            if let Some((name, _)) = exits.iter().find(|it| !before.contains(it)) {
+                obstacles.push(format!("{name} has exited"));
+                restarts += 1;
+            }
+            if !obstacles.is_empty() {
+                if restarts > MAX_RESTARTS
+                    || !self.args.timeout.is_zero() && started_at.elapsed() > self.args.timeout
+                {
+                    return Err(Failure::failed(obstacles.join("; ")));
+                }
+                stable_since = Instant::now();
+            }
+        }
+        Ok(())
+    }
+
+    async fn count_exits<'s>(&self, services: &[&'s v1::Service]) -> Result<Vec<(&'s str, u32)>> {
+        let mut counts = Vec::new();
+        for service in services {
+            let tasks = tasks_of(self.client, service).await?;
+            if let Some(failed) = tasks
+                .iter()
+                .find(|it| it.state() == v1::TaskState::Failed)
+                .filter(|_| tasks.iter().all(|it| it.state() == v1::TaskState::Failed))
+            {
+                return Err(Failure::failed(format!("{} has failed", failed.name())));
+            }
+            counts.push((
+                service.name(),
+                tasks
+                    .iter()
+                    .map(|it| it.container_restarts().count + u32::from(it.state() == v1::TaskState::Failed))
+                    .sum(),
+            ));
+        }
+        Ok(counts)
+    }
+
+    fn print_coverage(&self, verification: &v1::Verification) {
+        for v1::Volume { name, .. } in
+            self.volumes.iter().filter(|it| it.backups.is_some() && verification.lists_volumes)
+        {
+            match verification.volumes.contains(name) {
+                true => eprintln!("verified: volume {name}"),
+                false => eprintln!(
+                    "warning: volume {name} is NOT verified, because a service that uses it was not started"
+                ),
+            }
+        }
     }
 
     async fn remove_copy(&self) -> Result<()> {

@@ -192,24 +192,6 @@ pub fn mounts_volume(spec: &v1::ServiceSpec, volume: &str) -> bool {
     mounts(spec).filter_map(volume_name).any(|name| name == volume)
 }
 
-/// Groups the volumes that services mount together, directly or through other volumes.
-pub fn mounted_together(mut remaining: Vec<VolumePair<'_>>) -> Vec<Vec<VolumePair<'_>>> {
-    let shares_service = |one: &VolumePair<'_>, other: &VolumePair<'_>| {
-        one.target.services.iter().any(|service| other.target.services.contains(service))
-    };
-    let mut groups = Vec::new();
-    while !remaining.is_empty() {
-        let mut group = vec![remaining.remove(0)];
-        while let Some(at) =
-            remaining.iter().position(|it| group.iter().any(|member| shares_service(it, member)))
-        {
-            group.push(remaining.remove(at));
-        }
-        groups.push(group);
-    }
-    groups
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

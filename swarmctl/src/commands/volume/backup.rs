@@ -1,7 +1,5 @@
-//! `volume backups|restore`, and the requests that they share with `volume backup`.
+//! `volume backups`, and the requests that it shares with `volume backup` and the restores.
 //! The volume's node does the work and reports its progress.
-
-pub mod instants;
 
 use std::path::Path;
 use std::time::Duration;
@@ -15,10 +13,9 @@ use swarm_proto::v1::begin_task_stream::What;
 use swarm_proto::v1::from_task::Message as TaskReply;
 use tonic::Code;
 
-use super::create_backup::mounted_with;
 use super::moving::ProgressLine;
-use super::{create, find_existing, get, get_any_volume, list_all, restore_lost};
-use crate::cli::{S3Args, VolumeRestoreArgs};
+use super::{get, get_any_volume, list_all};
+use crate::cli::S3Args;
 use crate::client::Client;
 use crate::failure::{Failure, Result};
 use crate::output::{Format, Row, format_duration, format_size, print, rfc3339, time_ago};
@@ -80,7 +77,7 @@ pub struct BackupSource {
 
 impl BackupSource {
     /// Resolves the location of the backups of volume `of`. With `--from`, that volume need not exist.
-    async fn resolve_location(&mut self, client: &Client, of: &str) -> Result<v1::BackupPlace> {
+    pub(super) async fn resolve_location(&mut self, client: &Client, of: &str) -> Result<v1::BackupPlace> {
         let volume = match client.volumes().get(v1::GetVolumeRequest { name: of.to_owned() }).await {
             Err(status) if status.code() == Code::NotFound && self.from.is_some() => None,
             Err(status) if status.code() == Code::NotFound => get_any_volume(client, of).await?.backups,
@@ -126,6 +123,7 @@ pub fn print_backups(backups: &[v1::Backup], place: &str, format: &Format, quiet
             .field("Incomplete", backup.incomplete)
             .field("Unverified", backup.unverified)
             .field("Encrypted", backup.encrypted)
+            .field("Empty", backup.empty)
             .field("CreatedAt", rfc3339(backup.at))
             .field("SizeBytes", backup.bytes)
             .field("Scheduled", backup.scheduled)
@@ -169,119 +167,18 @@ pub async fn list_schedules(client: &Client, format: &Format, quiet: bool) -> Re
     print(&rows, format, &["VOLUME NAME", "PLACE", "EVERY", "KEEP", "LAST", "PROBLEM"])
 }
 
-pub async fn restore(client: &Client, args: VolumeRestoreArgs) -> Result<()> {
-    let VolumeRestoreArgs {
-        name,
-        backup,
-        from,
-        store,
-        identity,
-        of,
-        node,
-        force: replace,
-        empty: empty_volumes,
-        yes: assume_yes,
-        purge,
-        ..
-    } = args;
-    let identity = read_identity(identity.as_deref())?;
-    let undo = undo::undo_options(purge);
-    let Some(name) = name else {
-        let place = from.map(|from| parse_location(&from, &store)).transpose()?;
-        let template =
-            v1::RestoreVolume { node, place, identity, replace, undo, ..v1::RestoreVolume::default() };
-        return restore_lost::run_all(client, template, &empty_volumes, assume_yes).await;
-    };
-    let mut source = BackupSource { name, from, store, node };
-    let of = of.unwrap_or_else(|| source.name.clone());
-    let place = source.resolve_location(client, &of).await?;
-    let name = source.name;
-    let (node, place) = (source.node, Some(place));
-    let request = v1::RestoreVolume {
-        name: name.clone(),
-        node,
-        place,
-        of,
-        backup,
-        replace,
-        identity,
-        undo,
-        ..Default::default()
-    };
-    let existing = find_existing(client, &name).await?;
-    match &existing {
-        Some(volume) if restore_lost::is_lost(volume) => {
-            return restore_lost::run(client, volume, request, empty_volumes, assume_yes).await;
-        }
-        _ if !empty_volumes.is_empty() => {
-            return Err(Failure::usage(format!(
-                "--empty does not apply: volume {name} is not on a lost node (one that is down or removed)"
-            )));
-        }
-        Some(_) => {}
-        None => create(client, name.clone(), Vec::new(), false, 0).await?,
-    }
-    let backup = download(client, request).await?;
-    report_restored(&name, &backup);
-    if let Some(volume) = existing.filter(|_| !backup.incomplete) {
-        for other in mounted_with(&volume, "", &list_all(client).await.unwrap_or_default()) {
-            eprintln!(
-                "note: volume {0}, which is mounted together with {name}, is unchanged. To restore it to the same \
-                 instant: swarmctl volume restore --force {0} {1}",
-                other.name, backup.name
-            );
-        }
-    }
-    Ok(())
-}
-
 /// Restores one volume on one node, and returns the backup that was used.
 pub async fn download(client: &Client, request: v1::RestoreVolume) -> Result<v1::Backup> {
     let backups = run_request(client, What::RestoreVolume(request), "restored").await?;
     backups.into_iter().next().ok_or_else(disconnected_error)
 }
 
-/// Has the node read the backup of `request` in full, without changing a volume.
-pub async fn check_restorable(client: &Client, request: &v1::RestoreVolume) -> Result<()> {
-    let v1::RestoreVolume { of: name, node, place, backup: verify, identity, .. } = request.clone();
-    let check = v1::ListBackups {
-        name,
-        node,
-        place,
-        verify,
-        identity,
-        may_be_empty: false,
-        restore_into: request.name.clone(),
-        together: request.together.clone(),
-    };
-    run_request(client, What::ListBackups(check), "verified").await.map(drop)
-}
-
 pub async fn fetch_backups(client: &Client, request: v1::ListBackups) -> Result<Vec<v1::Backup>> {
     run_request(client, What::ListBackups(request), "").await
 }
 
-pub fn report_restored(volume: &str, backup: &v1::Backup) {
-    println!("volume {volume} was restored from backup {} (taken {})", backup.name, time_ago(backup.at));
-    if backup.inconsistent {
-        eprintln!(
-            "warning: that backup is not consistent, so a database may not start from it. For older backups, \
-             see swarmctl volume backups"
-        );
-    }
-    if backup.incomplete {
-        eprintln!(
-            "warning: that backup is from an incomplete set, so the volumes that are mounted with {volume} may have no \
-             backup from the same instant. For complete sets, see swarmctl volume backups {volume}"
-        );
-    }
-    if backup.unverified {
-        eprintln!("note: that backup was not verified when it was made, but its checksum is right");
-    }
-}
-
 /// Shows the request's progress and returns the backups that the node reports. Disconnecting cancels the request.
-pub(super) async fn run_request(client: &Client, action: What, verb: &str) -> Result<Vec<v1::Backup>> {
+pub async fn run_request(client: &Client, action: What, verb: &str) -> Result<Vec<v1::Backup>> {
     let first_message = v1::BeginTaskStream { task: String::new(), what: Some(action) };
     let (_sender, queue) = new_request_stream(first_message).await;
     let mut responses = client.task_streams().copy(queue).await?.into_inner();

@@ -35,7 +35,10 @@ pub async fn run(client: &Client, args: BackupArgs) -> Result<()> {
     let all = if args.only { Vec::new() } else { list_all(client).await? };
     let others = mounted_with(&volume, &args.node, &all);
     if args.stop_schedule {
-        client.volumes().set_backups(v1::SetBackupsRequest { name: name.clone(), backups: None }).await?;
+        client
+            .volumes()
+            .set_backups(v1::SetBackupsRequest { name: name.clone(), ..Default::default() })
+            .await?;
         println!("scheduled backups of volume {name} are disabled; existing backups are kept");
         for other in others.iter().filter(|other| other.backups.is_some()) {
             eprintln!(
@@ -294,6 +297,7 @@ async fn set_schedule(client: &Client, Member { volume, settings }: &Member<'_>)
     client
         .volumes()
         .set_backups(v1::SetBackupsRequest {
+            is_recovered: false,
             name: name.clone(),
             backups: Some(v1::BackupSchedule { knows_format_14: true, ..settings.clone() }),
         })

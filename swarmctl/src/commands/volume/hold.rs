@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use swarm_model::VolumeHold;
+use swarm_model::{RestoreRun, VolumeHold};
 use swarm_proto::v1;
 use tokio::time::sleep;
 
 use crate::cli::WaitArgs;
 use crate::client::Client;
+use crate::commands::restore::run::CONTINUES_WARNING;
 use crate::failure::{Failure, FailureCode, Result};
 use crate::services::reruns::RunOutcome;
 use crate::services::{self, control};
@@ -55,22 +56,23 @@ impl<'a> Hold<'a> {
         let (client, wait) = (self.client, &self.wait);
         let not_started = |it: Failure| it.with_subject("the data was replaced, but a service did not start");
         let Some(id) = &self.id else {
-            let start = format!(", then run: swarmctl start {}", self.services.join(" "));
-            let advice = format!("{advice}{}", if self.services.is_empty() { "" } else { &start });
-            eprintln!("Stopping the services. If the restore is interrupted, {advice}");
-            let hint = format!(
-                "the services stay stopped, so that none runs on mixed data. Fix the cause and {advice}"
-            );
-            control::stop(client, &self.services, wait).await.map_err(|it| it.hint(hint.clone()))?;
-            replace("").await.map_err(|it| it.hint(hint))?;
+            self.replace_while_stopped(advice, replace).await?;
             return control::start(client, &self.services, wait).await.map_err(not_started);
         };
+        let is_run_by_leader = request.operation() == v1::VolumeOperation::Restore
+            && older_managers::has_format(client, RestoreRun::FORMAT).await?;
         client.volumes().hold(v1::HoldVolumesRequest { id: id.clone(), ..request }).await?;
-        // A lost update is harmless: the hold times out, and no node replaces data without it.
+        // Unless the leader runs the restore, a lost update is harmless: the hold times out.
         let update = async |event: v1::HoldEvent| {
             let request =
                 v1::UpdateHoldRequest { id: id.clone(), event: event.into(), volume: String::new() };
-            drop(client.volumes().update_hold(request).await);
+            let sent = client.retry(|| async { client.volumes().update_hold(request.clone()).await }).await;
+            if sent.is_err_and(|it| crate::client::is_transient(&it))
+                && is_run_by_leader
+                && event == v1::HoldEvent::Finish
+            {
+                eprintln!("{CONTINUES_WARNING}");
+            }
         };
         let renewals = async {
             loop {
@@ -79,7 +81,14 @@ impl<'a> Hold<'a> {
             }
         };
         let work = async {
-            self.await_stop().await?;
+            if is_run_by_leader {
+                eprintln!(
+                    "Stopping the services. The cluster finishes the restore without this command; Ctrl-C cancels it."
+                );
+                self.services.iter().for_each(|name| println!("{name}"));
+            } else {
+                self.await_stop().await?;
+            }
             replace(id).await?;
             // This also starts dependencies and failed services. The held services follow when the hold ends.
             let specs = client.list_services().await?.into_iter().filter_map(|it| it.spec);
@@ -94,10 +103,31 @@ impl<'a> Hold<'a> {
             () = interrupt::wait_for_ctrl_c() => None,
             never = renewals => never,
         };
-        update(v1::HoldEvent::Finish).await;
+        // After an error, the leader may still use the hold. Otherwise it has finished it.
+        if !(is_run_by_leader && matches!(result, Some(Err(_)))) {
+            update(v1::HoldEvent::Finish).await;
+        }
         let Some(result) = result else { std::process::exit(interrupt::EXIT_INTERRUPTED) };
+        if is_run_by_leader && result.as_ref().is_err_and(Failure::has_hint) {
+            return result;
+        }
         result.map_err(|it| it.hint(format!("fix the cause and {advice}. The services stay stopped while the data is mixed; see swarmctl status")))?;
         self.await_start().await.map_err(not_started)
+    }
+
+    async fn replace_while_stopped(
+        &self,
+        advice: &str,
+        replace: impl AsyncFnOnce(&str) -> Result<()>,
+    ) -> Result<()> {
+        let (client, wait) = (self.client, &self.wait);
+        let start = format!(", then run: swarmctl start {}", self.services.join(" "));
+        let advice = format!("{advice}{}", if self.services.is_empty() { "" } else { &start });
+        eprintln!("Stopping the services. If the restore is interrupted, {advice}");
+        let hint =
+            format!("the services stay stopped, so that none runs on mixed data. Fix the cause and {advice}");
+        control::stop(client, &self.services, wait).await.map_err(|it| it.hint(hint.clone()))?;
+        replace("").await.map_err(|it| it.hint(hint))
     }
 
     async fn await_stop(&self) -> Result<()> {

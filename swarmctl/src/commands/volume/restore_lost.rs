@@ -2,23 +2,22 @@
 //! first. Only then does that node become their owner.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
 
+use swarm_model::restore::plan::Strictness;
 use swarm_proto::v1;
-use tonic::Code;
+use swarm_proto::v1::start_restore_request::Target;
 
-use super::backup::instants;
-use super::backup::{download, fetch_backups, report_restored};
+use super::restore::RestoreOptions;
 use super::{get_any_volume, list_all};
 use crate::client::Client;
 use crate::commands::recovery::confirm;
-use crate::failure::{Failure, Result};
+use crate::commands::restore::plan::{self, Source};
+use crate::commands::restore::run::{CONTINUES_WARNING, Restore, report_restored};
+use crate::failure::{Failure, FailureCode, Result};
+use crate::interrupt;
 use crate::older_managers::require_format_13;
 
 const FEATURE_DESCRIPTION: &str = "restoring the volume of a lost node";
-/// Time for the node to report the restored volumes, and for the managers to elect a leader.
-const FINISH_TIMEOUT: Duration = Duration::from_secs(20);
-const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Whether the node that holds the volume is down or removed.
 pub fn is_lost(volume: &v1::Volume) -> bool {
@@ -32,11 +31,11 @@ pub fn is_lost(volume: &v1::Volume) -> bool {
 
 /// Restores all lost volumes. A failure for one group of volumes does not stop the others. `template` has the node, the location
 /// for volumes without a schedule, and whether to overwrite.
-pub async fn run_all(
+pub(super) async fn run_all(
     client: &Client,
-    template: v1::RestoreVolume,
+    template: v1::RestoreStep,
     empty: &[String],
-    yes: bool,
+    options: &RestoreOptions,
 ) -> Result<()> {
     require_format_13(client, FEATURE_DESCRIPTION).await?;
     let volumes = list_all(client).await?;
@@ -52,8 +51,8 @@ pub async fn run_all(
             continue;
         }
         let before = done.clone();
-        if let Err(failure) = restore_group(client, volume, &template, empty, yes, &mut done).await {
-            if failure.code == crate::failure::FailureCode::Usage {
+        if let Err(failure) = restore_group(client, volume, &template, empty, options, &mut done).await {
+            if failure.code == FailureCode::Usage {
                 return Err(failure);
             }
             eprintln!("{}", failure.with_subject(&format!("volume {}", volume.name)));
@@ -92,9 +91,9 @@ pub async fn run_all(
 async fn restore_group(
     client: &Client,
     volume: &v1::Volume,
-    template: &v1::RestoreVolume,
+    template: &v1::RestoreStep,
     empty: &[String],
-    yes: bool,
+    options: &RestoreOptions,
     done: &mut BTreeSet<String>,
 ) -> Result<()> {
     let name = volume.name.clone();
@@ -110,7 +109,7 @@ async fn restore_group(
         }
     }
     // The request has no volume name, so every volume in the group is restored from the newest shared instant.
-    run(client, volume, v1::RestoreVolume { place, ..template.clone() }, empty, yes).await
+    run(client, volume, v1::RestoreStep { place, ..template.clone() }, empty, options).await
 }
 
 async fn scheduled_location(client: &Client, name: &str) -> Result<Option<v1::BackupPlace>> {
@@ -118,12 +117,12 @@ async fn scheduled_location(client: &Client, name: &str) -> Result<Option<v1::Ba
 }
 
 /// Restores `requested`, and matching backups of the volumes that are mounted with it, except those in `empty`.
-pub async fn run(
+pub(super) async fn run(
     client: &Client,
     volume: &v1::Volume,
-    requested: v1::RestoreVolume,
+    requested: v1::RestoreStep,
     empty: Vec<String>,
-    yes: bool,
+    options: &RestoreOptions,
 ) -> Result<()> {
     require_format_13(client, FEATURE_DESCRIPTION).await?;
     let name = volume.name.clone();
@@ -133,99 +132,82 @@ pub async fn run(
     if !requested.replace {
         check_no_old_copy(client, &plan).await?;
     }
-    let requested = v1::RestoreVolume { node: plan.node_id.clone(), staged: true, ..requested };
-    let restores = with_other_volumes(client, requested, &plan).await?;
-    confirm_losses(&name, &plan, yes)?;
-    let v1::RestorePlan { node_id: node, node_hostname: hostname, volumes: restored, .. } = plan;
+    let sources =
+        find_backups(client, v1::RestoreStep { node: plan.node_id.clone(), ..requested }, &plan).await?;
+    let (steps, hostname) = (plan::choose_all(&sources, Strictness::Lenient)?, &plan.node_hostname);
+    eprintln!("These volumes will be restored on {hostname}, without the writes after their backups:");
+    steps.iter().for_each(|step| eprintln!("{}", step.describe()));
+    empty.iter().for_each(|name| eprintln!("  {name}  starts EMPTY"));
+    confirm_losses(&name, &plan, options.yes || options.dry_run)?;
+    if options.dry_run {
+        return plan::rehearse(client, &steps, &options.identity, options.purge).await;
+    }
+    let owner = v1::NewOwner { node: plan.node_id, name: name.clone(), epoch: volume.epoch, empty };
+    let mut restore =
+        Restore::new(client, &steps, Some(Target::NewOwner(owner)), &options.identity, options.purge);
+    let result = tokio::select! {
+        result = restore.run() => result,
+        () = interrupt::wait_for_ctrl_c() => {
+            if restore.end().await.is_err_and(|it| it.code == FailureCode::Unreachable) {
+                eprintln!("{CONTINUES_WARNING}");
+            }
+            std::process::exit(interrupt::EXIT_INTERRUPTED)
+        }
+    };
     let retry = format!("repeat the command with --node {hostname} --force");
-    let mut backups = Vec::new();
-    for restore in restores {
-        let volume = restore.name.clone();
-        let backup = download(client, restore).await.map_err(|failure| {
-            let failure = failure.with_subject(&format!("cannot restore volume {volume} on {hostname}"));
-            if backups.is_empty() { failure } else { failure.hint(&retry) }
-        })?;
-        backups.push((volume, backup));
-    }
-    let request = v1::FinishRestoreRequest { name: name.clone(), node, restored, empty, epoch: volume.epoch };
-    finish_restore(client, request).await.map_err(|failure| {
-        failure
+    result.map_err(|failure| match restore.failed_step() {
+        _ if failure.has_hint() => failure,
+        Some(step) => {
+            let failure =
+                failure.with_subject(&format!("cannot restore volume {} on {hostname}", step.request.name));
+            if restore.finished_steps().is_empty() { failure } else { failure.hint(&retry) }
+        }
+        None => failure
             .with_subject(&format!("the backup was copied to {hostname}, but the restore did not finish"))
-            .hint(format!("check swarmctl volume ls; if the volume's node is still lost, {retry}"))
+            .hint(format!("check swarmctl volume ls; if the volume's node is still lost, {retry}")),
     })?;
-    for (volume, backup) in &backups {
-        report_restored(volume, backup);
-    }
+    steps.iter().for_each(|step| report_restored(&step.request.name, &step.backup));
     println!("volume {name} is now on {hostname}, and its services start there");
     Ok(())
 }
 
-/// Returns the backups that `restore` may use: all of them, or the one that it names, even if that is unverified.
-async fn candidates(client: &Client, restore: &v1::RestoreVolume) -> Result<Vec<v1::Backup>> {
-    let v1::RestoreVolume { of: name, node, place, backup, .. } = restore.clone();
-    let all = fetch_backups(client, v1::ListBackups { name, node, place, ..Default::default() }).await?;
-    if backup.is_empty() {
-        return Ok(all);
-    }
-    let named = all.into_iter().find(|it| it.name == backup);
-    let named =
-        named.ok_or_else(|| Failure::failed(format!("backup {backup} of {} not found", restore.of)))?;
-    Ok(vec![v1::Backup { unverified: false, ..named }])
-}
-
-/// Adds a restore for each other volume in the plan, after checking that the volume has a backup. The location is that
-/// of the volume's schedule, or else that of `named`. The backups are from one instant if possible.
-async fn with_other_volumes(
+/// Lists the backups of `named`, and then those of the plan's other volumes. Their location is that of their schedule, or
+/// else that of `named`.
+async fn find_backups(
     client: &Client,
-    named: v1::RestoreVolume,
+    named: v1::RestoreStep,
     plan: &v1::RestorePlan,
-) -> Result<Vec<v1::RestoreVolume>> {
-    let mut restores = Vec::from_iter(plan.volumes.contains(&named.name).then(|| named.clone()));
-    let mut lists = Vec::new();
-    for name in plan.volumes.iter().filter(|name| **name != named.name) {
-        let place = scheduled_location(client, name).await?.or_else(|| named.place.clone());
-        let list = v1::ListBackups {
-            name: name.clone(),
-            node: named.node.clone(),
-            place: place.clone(),
-            may_be_empty: true,
-            ..Default::default()
+) -> Result<Vec<Source>> {
+    let (mut sources, specs) = (Vec::new(), client.list_service_specs().await?);
+    for name in &plan.volumes {
+        let volume = get_any_volume(client, name).await?;
+        let own = plan::scheduled_request(&volume);
+        let request = match *name == named.name {
+            true => named.clone(),
+            false => v1::RestoreStep {
+                place: own.place.or_else(|| named.place.clone()),
+                node: named.node.clone(),
+                replace: named.replace,
+                ..own
+            },
         };
-        let failed =
-            |failure: Failure| failure.with_subject(&format!("cannot list the backups of volume {name}"));
-        let (listed, problem) = match place {
-            None => (Vec::new(), "the volume has no backup schedule, and --from is not set"),
-            Some(_) => (
-                fetch_backups(client, list).await.map_err(failed)?,
-                "the backup location contains no backups of this volume",
-            ),
-        };
-        if listed.is_empty() {
-            return Err(Failure::failed(format!("found no backup of volume {name}")).cause(problem).hint(
-                format!("if the volume has no backup, add --empty {name} to start with an empty volume"),
-            ));
+        let original = (request.of == *name).then_some(&volume);
+        let source = Source::list(client, request).await?.for_volume(&volume, original, &specs);
+        if source.facts.backups.is_empty() {
+            let problem = match source.request.place {
+                None => "the volume has no backup schedule, and --from is not set",
+                Some(_) => "the backup location contains no backups of this volume",
+            };
+            return Err(Failure::failed(format!("found no backup of volume {}", source.request.of))
+                .cause(problem)
+                .hint(format!(
+                    "if the volume has no backup, add --empty {name} to start with an empty volume"
+                )));
         }
-        lists.push(listed);
-        let (name, of) = (name.clone(), name.clone());
-        restores.push(v1::RestoreVolume { name, of, place, backup: String::new(), ..named.clone() });
+        sources.push(source);
     }
-    if restores.len() < 2 {
-        return Ok(restores);
-    }
-    if restores.len() > lists.len() {
-        lists.insert(0, candidates(client, &named).await?);
-    }
-    let lists: Vec<_> =
-        restores.iter().zip(&lists).map(|(restore, list)| (&*restore.of, &list[..])).collect();
-    // The operator may name a backup of any age.
-    let mut max_lag = if named.backup.is_empty() { 0 } else { u64::MAX };
-    for restore in &restores {
-        max_lag = max_lag.max(instants::max_lag(&get_any_volume(client, &restore.name).await?));
-    }
-    let instants::Choice { backups: chosen, warnings, .. } = instants::choose(&lists, None, max_lag)?;
-    warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-    restores.iter_mut().zip(chosen).for_each(|(restore, backup)| restore.backup = backup.name);
-    Ok(restores)
+    sources.sort_by_key(|it| it.request.name != named.name);
+    Ok(sources)
 }
 
 async fn check_no_old_copy(client: &Client, plan: &v1::RestorePlan) -> Result<()> {
@@ -261,20 +243,4 @@ fn confirm_losses(name: &str, plan: &v1::RestorePlan, yes: bool) -> Result<()> {
         println!("{data} is not restored: the service starts WITHOUT that data.");
     }
     confirm(yes || (lost.is_empty() && plan.left_behind.is_empty()))
-}
-
-/// Assigns the volumes to the new node. Retries, because a new leader rejects this until the nodes report.
-pub async fn finish_restore(client: &Client, request: v1::FinishRestoreRequest) -> Result<()> {
-    let deadline = Instant::now() + FINISH_TIMEOUT;
-    loop {
-        match client.volumes().finish_restore(request.clone()).await {
-            Err(status)
-                if matches!(status.code(), Code::Unavailable | Code::FailedPrecondition)
-                    && Instant::now() < deadline =>
-            {
-                tokio::time::sleep(RETRY_INTERVAL).await;
-            }
-            response => return Ok(response.map(drop)?),
-        }
-    }
 }

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 
-use super::super::stack_restore;
 use super::hold::Hold;
 use super::moving;
 use super::trash::{self, Trashed};
@@ -178,7 +177,7 @@ async fn recover(client: &Client, trashed: &Trashed, together: &[String], hold: 
     let schedule =
         volume.backups.map_or_else(|| metadata.backups.clone(), |it| Some(it).filter(|it| it.made_at == 0));
     if trashed.entry.cause() == v1::TrashCause::Removal {
-        stack_restore::resume_schedule(client, name, schedule).await;
+        resume_schedule(client, name, schedule).await;
         let update = v1::UpdateVolumeRequest { name: name.clone(), warm_copies: metadata.warm_copies };
         if volume.warm_copies < update.warm_copies
             && let Err(status) = client.volumes().update(update).await
@@ -206,6 +205,16 @@ async fn create(client: &Client, Trashed { node_id, entry, metadata, .. }: &Tras
         .set_directory(v1::SetVolumeDirectoryRequest { name, directory, dry_run: false })
         .await?
         .into_inner())
+}
+
+/// Sets a schedule again, because its volume now has the data that is worth a backup.
+pub async fn resume_schedule(client: &Client, name: &str, backups: Option<v1::BackupSchedule>) {
+    let request = v1::SetBackupsRequest { name: name.to_owned(), backups, is_recovered: true };
+    if request.backups.is_some()
+        && let Err(status) = client.volumes().set_backups(request).await
+    {
+        eprintln!("warning: cannot resume the backups of volume {name}: {}", status.message());
+    }
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! The holds that keep services away from transient mounts until a deployment is sent. If the client disappears, the
-//! leader ends the holds and the services resume.
+//! The holds that keep services away from transient mounts and refilled volumes until a deployment is sent. If the
+//! client disappears, the leader ends the holds and the services resume.
 
 use std::time::Duration;
 
@@ -23,12 +23,7 @@ pub struct MountHolds {
 
 impl MountHolds {
     /// Returns the hold's ID once no task of the `users` runs.
-    pub(super) async fn add(
-        &mut self,
-        client: &Client,
-        volume: &str,
-        users: &[&v1::Service],
-    ) -> Result<String> {
+    pub async fn add(&mut self, client: &Client, volume: &str, users: &[&v1::Service]) -> Result<String> {
         let (id, mut api) = (format!("{:016x}", rand::random::<u64>()), client.volumes());
         let (operation, volumes) = (v1::VolumeOperation::Import.into(), vec![volume.to_owned()]);
         api.hold(v1::HoldVolumesRequest { id: id.clone(), operation, volumes, ..Default::default() }).await?;

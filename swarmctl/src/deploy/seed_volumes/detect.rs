@@ -61,6 +61,7 @@ pub async fn find_local_changes(
             Err(error) => advice.warn_not_copied(&error.to_string()),
         }
     }
+    super::refill::record_filled(client, stack, volumes, &mut found).await?;
     Ok(found)
 }
 

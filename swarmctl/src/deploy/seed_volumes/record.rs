@@ -17,6 +17,8 @@ pub struct UploadRecord {
     /// The uploaded files. `None` for a single file, a large directory, or an upload by an old release.
     pub uploaded_hashes: Option<UploadedHashes>,
     pub stamp: UploadStamp,
+    /// By the leader's clock.
+    pub written_micros: u64,
     /// The version of the volume's config, if it has one.
     version: Option<u64>,
 }
@@ -58,7 +60,7 @@ impl UploadRecord {
                 has_files: uploaded_hashes != Some(UploadedHashes::default()),
                 ..UploadStamp::default()
             });
-        Self { uploaded_hashes, stamp, version: None }
+        Self { uploaded_hashes, stamp, written_micros, version: None }
     }
 
     pub async fn save(&self, client: &Client, volume: &v1::Volume) -> Result<()> {

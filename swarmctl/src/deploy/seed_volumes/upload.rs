@@ -25,7 +25,7 @@ pub async fn fill_volumes(
     seeds: Vec<VolumeSeed>,
     quiet: bool,
 ) -> Result<()> {
-    for VolumeSeed { mut volume, path, stats, missing_directories, stamp } in seeds {
+    for VolumeSeed { mut volume, path, stats, missing_directories, stamp, .. } in seeds {
         let started = Instant::now();
         volume.labels.insert(Stack::LABEL.to_owned(), spec.name.clone());
         let labels = content_labels(Path::new(&path), &missing_directories);

@@ -13,7 +13,15 @@ use crate::world::{SimEvent, World};
 impl World {
     /// Cancelled work still returns its result, as it may in the shell. Scripts record the results themselves.
     pub fn perform_work(&mut self, manager: usize, order: WorkOrder) {
-        let WorkOrder::Start(id, work) = order else { return };
+        let incarnation = self.managers[manager].incarnation;
+        let (id, work) = match order {
+            WorkOrder::Start(id, work) if matches!(*work, Work::Restore { .. }) => {
+                return self.workload.restore_work.push((manager, incarnation, id, work));
+            }
+            WorkOrder::Start(id, work) => (id, work),
+            WorkOrder::Cancel(id) => return self.workload.restore_work.retain(|it| it.2 != id),
+            WorkOrder::CancelAll => return self.workload.restore_work.retain(|it| it.0 != manager),
+        };
         if self.workload.ticks == 0 && !matches!(*work, Work::UpdateDns(_)) {
             return;
         }
@@ -23,7 +31,7 @@ impl World {
                 WorkResult::BackupFailed("timed out".to_owned())
             }
             Work::BackUpCluster(_) => {
-                self.send_command(RecordClusterBackup(None));
+                self.send_command(RecordClusterBackup { failure: None, missing_images: None });
                 WorkResult::Done
             }
             Work::BackUpVolume { volume, .. } => {
@@ -40,7 +48,7 @@ impl World {
                 let digest = Some(format!("sha256:{:064}", self.workload.ticks));
                 WorkResult::TagMoved { image: ImageRef { digest, ..image.clone() }, platforms: Vec::new() }
             }
-            Work::ResolveTag { .. } => WorkResult::Done,
+            Work::ResolveTag { .. } | Work::Restore { .. } => WorkResult::Done,
             Work::SendAlerts(batch) => {
                 let firing = batch.alerts.iter().filter(|it| matches!(it, Alert::Firing(_))).map(|alert| {
                     (
@@ -61,8 +69,7 @@ impl World {
                 })
             }
         };
-        let (after, incarnation) =
-            (self.rngs.get("background work").millis(50..2_000), self.managers[manager].incarnation);
+        let after = self.rngs.get("background work").millis(50..2_000);
         self.schedule(
             after,
             SimEvent::ManagerEvent { manager, incarnation, event: Event::WorkFinished { id, result } },

@@ -16,6 +16,7 @@ mod holds;
 mod host_path_volumes;
 mod image_pulls;
 mod jobs;
+mod leader_restores;
 mod leadership;
 mod lifecycle;
 mod live_settings;

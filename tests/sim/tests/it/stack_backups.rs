@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use swarm_manager_core::api::{
-    CreateFile, DeployStack, DeploymentView, GetFile, GetMetrics, GetSecrets, GetVolume, ListBackupSchedules,
-    ListStacks, RecordBackup, RecordClusterBackup, RemoveFile, RemoveStack, SetBackups, SetClusterBackups,
-    StackSpec,
+    CreateFile, CreateVolume, DeployStack, DeploymentView, GetFile, GetMetrics, GetSecrets, GetVolume,
+    ListBackupSchedules, ListStacks, RecordBackup, RecordClusterBackup, RemoveFile, RemoveStack, SetBackups,
+    SetClusterBackups, StackSpec, VerifyStack, VerifyStep,
 };
 use swarm_model::{
     Actor, BackupLocation, BackupSchedule, FileContent, FileKind, FirstBackup, OperatorRole, Principal,
-    StackState, VolumeScope, VolumeSpec,
+    Stack, StackState, VolumeScope, VolumeSpec,
 };
 use swarm_sim::script::TestWorld;
 use swarm_sim::script::specs::{self, deploy_request};
@@ -160,11 +160,63 @@ fn the_clusters_schedule_requires_encryption_and_records_results() {
     let error = world.command(remove.clone()).unwrap_err();
     assert!(format!("{error:?}").contains("backup schedule"), "{error:?}");
     for failure in [Some("it is full".to_owned()), None] {
-        world.command(RecordClusterBackup(failure.clone())).unwrap();
+        world.command(RecordClusterBackup { failure: failure.clone(), missing_images: None }).unwrap();
         let stored = world.query(GetSecrets).unwrap().backups.clone().unwrap();
         assert_eq!(stored.failure.map(|it| it.reason), failure);
     }
     world.command(SetClusterBackups(None)).unwrap();
     assert_eq!(world.query(GetSecrets).unwrap().backups, None);
     world.command(remove).unwrap();
+}
+
+#[test]
+fn a_schedule_from_the_trash_waits_for_the_secret_of_its_stack_and_then_continues() {
+    let mut world = TestWorld::with_agents(1, 1, 1);
+    let (name, labels) = ("data".to_owned(), [(Stack::LABEL.to_owned(), "shop".to_owned())].into());
+    world
+        .command(CreateVolume {
+            name,
+            labels,
+            scope: VolumeScope::Single,
+            warm_copies: 0,
+            driver_options: [].into(),
+        })
+        .unwrap();
+    let (declared, last_success_at) = (schedule("s3://bucket", 1), world.now() - HOUR);
+    world
+        .command(SetBackups { volume: "data".to_owned(), schedule: Some(Box::new(declared.clone())) })
+        .unwrap_err();
+    set_by_hand(
+        &mut world,
+        BackupSchedule { declared_by: Some("shop".to_owned()), last_success_at, ..declared.clone() },
+    );
+    assert!(world.query(ListBackupSchedules).unwrap().is_empty());
+    deploy(&mut world, Some(declared));
+    assert_eq!(world.query(ListBackupSchedules).unwrap().len(), 1);
+    assert_eq!(stored(&mut world).unwrap().last_backup_at(), Some(last_success_at));
+}
+
+#[test]
+fn a_verification_covers_a_volume_only_if_its_writers_were_started() {
+    for (is_stopped, covered) in [(false, 1), (true, 0)] {
+        let (mut world, mut request) =
+            (TestWorld::with_agents(1, 1, 1), request("shop", 1, Some(schedule("/nas", 1))));
+        let mut reader = request.spec.services[0].clone();
+        (reader.name, reader.task.container.mounts[0].read_only) = ("shop_web".to_owned(), true);
+        request.spec.services[0].stopped = is_stopped;
+        request.spec.services.push(reader);
+        world.command(request).unwrap();
+        for step in [
+            VerifyStep::CreateVolumes,
+            VerifyStep::StartServices { ttl: HOUR },
+            VerifyStep::Record { has_passed: true },
+        ] {
+            world.run_for(Duration::from_secs(10));
+            world.command(VerifyStack { name: "shop".to_owned(), step }).unwrap();
+        }
+        assert_eq!(
+            crate::stacks::get(&mut world).stack.verification.clone().unwrap().volumes.unwrap().len(),
+            covered
+        );
+    }
 }

@@ -69,9 +69,17 @@ impl Store {
     }
 
     /// Records the result of a backup without raising the cluster's version.
-    pub(super) fn record_cluster_backup(&mut self, stamp: EntryStamp, failure: Option<String>) -> Result {
+    pub(super) fn record_cluster_backup(
+        &mut self,
+        stamp: EntryStamp,
+        failure: Option<String>,
+        missing_images: Option<String>,
+    ) -> Result {
         let mut cluster = Cluster::clone(self.cluster().ok_or(ApplyError::NoCluster)?);
         if let Some(schedule) = &mut cluster.backups {
+            if failure.is_none() {
+                schedule.inconsistency = missing_images;
+            }
             schedule.record_result(stamp.at, failure);
             self.put_cluster(cluster);
         }

@@ -1,4 +1,4 @@
-//! Actions on the holds of volumes, and the suspensions of services that follow from holds and expired previews.
+//! Actions on the holds of volumes, and the suspensions of services that follow from holds, expired previews and rebuilds.
 
 use std::sync::Arc;
 
@@ -38,6 +38,9 @@ impl Store {
         {
             return Err(ApplyError::InUse("volume"));
         }
+        self.remove_restores(|run| {
+            run.hold_id().is_some() && run.volumes().any(|it| hold.volumes.contains_key(it))
+        });
         // A request with the same ID continues the hold.
         let volumes = self.hold(&hold.id).map_or(hold.volumes, |it| it.volumes.clone());
         self.tables.holds.put(Arc::new(VolumeHold {
@@ -97,7 +100,12 @@ impl Store {
         let preview = stack_of(&service.spec.labels).and_then(|name| self.stack(name)?.preview.as_ref());
         let expired = preview.filter(|it| it.restored == Some(RestoredPreview::Expired));
         let holds = self.holds().filter(|hold| self.is_held_by(service, hold));
-        holds.map(|hold| hold.cause()).chain(expired.map(|_| SuspensionCause::Expired)).min()
+        let rebuild = self.rebuild().filter(|it| it.holds_jobs && service.spec.schedule.is_some());
+        holds
+            .map(|hold| hold.cause())
+            .chain(expired.map(|_| SuspensionCause::Expired))
+            .chain(rebuild.map(|_| SuspensionCause::Rebuild))
+            .min()
     }
 
     /// Suspends and resumes the services that `change` affects.

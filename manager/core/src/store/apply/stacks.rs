@@ -226,8 +226,11 @@ impl Store {
         name: &String,
         has_passed: bool,
     ) -> Result {
+        let volumes = (has_passed && self.state_format() >= swarm_model::RestoreRun::FORMAT)
+            .then(|| self.verified_volumes(name));
         let stack = self.tables.stacks.get_mut(name).ok_or(ApplyError::NotFound("stack"))?;
-        Arc::make_mut(stack).verification = Some(swarm_model::Verification { at: stamp.at, has_passed });
+        Arc::make_mut(stack).verification =
+            Some(swarm_model::Verification { at: stamp.at, has_passed, volumes });
         Ok(StoreChange::Nothing)
     }
 

@@ -191,6 +191,7 @@ impl Store {
         let known = volume.nodes.iter().copied().filter(|node| self.tables.nodes.contains_key(node));
         volume.nodes = known.collect();
         self.remove_if_deleted(&name);
+        self.remove_restores(|run| run.volumes().any(|it| *it == name));
         if self.holds().len() == 0 {
             return Ok(StoreChange::Volumes(vec![name]));
         }

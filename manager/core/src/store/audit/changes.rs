@@ -64,6 +64,10 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
         | Action::CreateHold(_)
         | Action::UpdateHold { .. }
         | Action::RemoveHold { .. }
+        | Action::RecordEmptyStart { .. }
+        | Action::StartRestore(_)
+        | Action::AdvanceRestore { .. }
+        | Action::RemoveRestore { .. }
         | Action::ExpirePreview { .. }
         | Action::RecordVerification { .. }
         | Action::SetRebuild { rebuild: Some(_) }
@@ -77,7 +81,7 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
         | Action::DropCopy { .. }
         | Action::ForgetWarmCopy { .. }
         | Action::RecordBackup { failure: None, .. }
-        | Action::RecordClusterBackup { failure: None }
+        | Action::RecordClusterBackup { failure: None, .. }
         | Action::DescribeNode { .. }
         | Action::SetManagerAddress { .. }
         | Action::SetTunnelKeys { .. }
@@ -106,7 +110,7 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
         Action::SetHealthPort { port } => cluster(Detail::HealthPort(*port)),
         Action::SetProxy { settings } => cluster(Detail::Options(store.cluster()?.proxy.changes(settings))),
         Action::SetClusterBackups { schedule } => cluster(schedule_detail(schedule.as_deref())),
-        Action::RecordClusterBackup { failure: Some(reason) } => {
+        Action::RecordClusterBackup { failure: Some(reason), .. } => {
             cluster(Detail::Message(format!("the scheduled backup failed: {}", short(reason))))
         }
         Action::SetPrivileges { profile } => cluster(Detail::Privileges(*profile)),

@@ -36,8 +36,10 @@ fn old_rows_of_every_table_decode_without_loss() {
         stacks,
         certificates,
         holds,
+        restores,
     } = Tables::default();
     check_rows(&holds, "holds");
+    check_rows(&restores, "restores");
     check_rows(&clock, "clock");
     check_rows(&cluster, "cluster");
     check_rows(&format, "format");

@@ -44,6 +44,15 @@ impl Store {
         })
     }
 
+    /// Whether a recovered schedule lacks its secret until its stack is deployed again.
+    pub fn awaits_secret(&self, schedule: &swarm_model::BackupSchedule) -> bool {
+        schedule.declared_by.as_ref().is_some_and(|it| self.stack(it).is_none())
+            && schedule
+                .location
+                .secret()
+                .is_some_and(|it| self.file_by_name(swarm_model::FileKind::Secret, it).is_none())
+    }
+
     fn stack_of_volume(&self, name: &str) -> Option<&str> {
         let Some(volume) = self.volume(name) else {
             return Scope::owner(&self.slot_of_volume(name)?.0.spec.labels);

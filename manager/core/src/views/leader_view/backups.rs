@@ -12,7 +12,9 @@ impl LeaderView<'_> {
     pub fn volumes_to_back_up(&self) -> Vec<Arc<Volume>> {
         let is_held =
             |volume: &Volume| self.store.holds().any(|hold| hold.volumes.contains_key(&volume.name));
-        let scheduled = self.store.volumes().filter(|it| it.backups.is_some() && !it.removed && !is_held(it));
+        let scheduled = self.store.volumes().filter(|it| {
+            it.backups.as_ref().is_some_and(|it| !self.store.awaits_secret(it)) && !it.removed && !is_held(it)
+        });
         scheduled
             .filter(|it| !self.observed.volumes.may_be_outdated(it) && self.is_ready_for_backups(it))
             .cloned()

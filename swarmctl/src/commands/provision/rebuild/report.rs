@@ -1,4 +1,4 @@
-//! Waits for the services of a rebuilt cluster, and prints what it starts from, what was lost and what is left to do.
+//! Waits for the services of a rebuilt cluster, and prints what was lost and what is left to do.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -14,34 +14,12 @@ use crate::commands::node_drain::format_names;
 use crate::commands::overview::backups::writable_binds;
 use crate::commands::recovery::source::ClusterBackup;
 use crate::failure::{Failure, Result};
-use crate::output::{format_size, rfc3339, time_ago};
+use crate::output::{rfc3339, time_ago};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// How long all services must stay ready, so that one that exits at once does not pass.
 const STABLE_PERIOD: Duration = Duration::from_secs(1);
-
-pub fn print_backups(backup: &ClusterBackup) {
-    println!("The cluster state is from {}, in {}:", time_ago(backup.header.taken_at), backup.name);
-    backup.print();
-    println!("The newest backup of each volume in this location:");
-    let volumes = backup
-        .location
-        .iter()
-        .flat_map(|it| it.catalog.backups())
-        .filter(|(name, _)| !name.contains(swarm_backup::CLUSTER_PREFIX));
-    for (name, all) in volumes {
-        match all.iter().rfind(|it| !it.is_unverified) {
-            Some(newest) => {
-                println!("  {name}  {} ({})", time_ago(newest.at_micros), format_size(newest.bytes))
-            }
-            None => println!("  {name}  none is verified"),
-        }
-    }
-    println!(
-        "Other volumes are restored from the locations of their schedules. Those without a schedule start EMPTY."
-    );
-}
 
 pub async fn print_nodes(manager: &Client, rebuild: &v1::Rebuild) -> Result<()> {
     for node in manager.list_nodes().await? {
@@ -159,8 +137,14 @@ fn print_losses(
     if backup.lacks_images() {
         println!("  the images that the cluster built or loaded; build or load them again");
     }
-    for (v1::Volume { name, .. }, outcome) in outcomes {
+    for image in backup.contents.iter().flat_map(|it| &it.missing_images) {
+        println!("  image {image}, which was damaged or missing at the backup; build or load it again");
+    }
+    for (v1::Volume { name, labels, .. }, outcome) in outcomes {
         match outcome {
+            Outcome::Empty if labels.project_path().is_some() => println!(
+                "  volume {name}: ALL DATA, because no backup could be used; the volume starts empty, and swarmctl up refills it from the project while it stays so"
+            ),
             Outcome::Restored { at } => println!("  volume {name}: writes {}", since(*at)),
             Outcome::RestoredEarlier => {
                 println!("  volume {name}: writes since the backup that an earlier run restored")

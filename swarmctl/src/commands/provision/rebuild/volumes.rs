@@ -5,17 +5,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt, stream};
+use swarm_model::restore::plan::Strictness;
 use swarm_proto::v1;
+use swarm_proto::v1::start_restore_request::Target;
 use tokio::sync::OnceCell;
 
 use crate::client::Client;
 use crate::commands::overview::backups::is_project_input;
 use crate::commands::recovery::source::ClusterBackup;
-use crate::commands::volume::backup::{all_volumes, download, fetch_backups, instants, report_restored};
-use crate::commands::volume::restore_lost::{finish_restore, is_lost};
+use crate::commands::restore::plan::{Source, Step, choose_all, scheduled_request};
+use crate::commands::restore::run::{Restore, report_restored};
+use crate::commands::volume::backup::all_volumes;
+use crate::commands::volume::restore_lost::is_lost;
 use crate::failure::{Failure, Result};
 
-const PARALLEL_RESTORES: usize = 4;
+/// The number of groups that are submitted at a time. The leader runs fewer at once.
+const PARALLEL_RESTORES: usize = 32;
 
 #[derive(Clone)]
 pub enum Outcome {
@@ -127,7 +132,7 @@ impl Restorer<'_> {
         let (mut found, mut empty) = (Vec::new(), Vec::new());
         for volume in plan.volumes.iter().filter_map(|name| self.volumes.get(name)) {
             match self.find_backups(volume, &plan.node_id).await? {
-                Some((place, backups)) => found.push((volume, place, backups)),
+                Some(source) => found.push(source.for_volume(volume, Some(volume), &self.specs)),
                 None => empty.push(volume),
             }
         }
@@ -139,78 +144,47 @@ impl Restorer<'_> {
         {
             return Ok(empty.iter().map(|it| (it.name.clone(), Outcome::AwaitsUpload)).collect());
         }
-        let lists: Vec<(&str, &[v1::Backup])> =
-            found.iter().map(|(volume, _, all)| (&*volume.name, &all[..])).collect();
-        let choice = instants::choose(
-            &lists,
-            None,
-            found.iter().map(|it| instants::max_lag(it.0)).max().unwrap_or(0),
-        )?;
-        choice.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-        let outcome = |volume| {
-            if is_project_input(volume, &self.specs) { Outcome::AwaitsUpload } else { Outcome::Empty }
-        };
-        let mut outcomes: Vec<_> = empty.iter().map(|it| (it.name.clone(), outcome(it))).collect();
-        for ((v1::Volume { name, .. }, place, all), backup) in found.iter().zip(choice.backups) {
-            eprintln!("{}: restoring volume {name}", plan.node_hostname);
-            let request = v1::RestoreVolume {
-                name: name.clone(),
-                of: name.clone(),
-                node: plan.node_id.clone(),
-                place: Some(place.clone()),
-                backup: backup.name,
-                identity: self.backup.identity.clone(),
-                staged: true,
-                // An interrupted run may have left a copy.
-                replace: true,
-                ..Default::default()
-            };
-            let previous = all.iter().filter(|it| !it.unverified && it.at < backup.at).max_by_key(|it| it.at);
-            let with_fix = |failure: Failure| match previous {
-                Some(it) => Failure::failed(format!(
-                    "{}; to use the previous backup: swarmctl volume restore {name} {} --identity FILE",
-                    failure.to_one_line(),
-                    it.name
-                )),
-                None => failure,
-            };
-            report_restored(name, &download(self.client, request).await.map_err(with_fix)?);
-            outcomes.push((name.clone(), Outcome::Restored { at: backup.at }));
-        }
-        let request = v1::FinishRestoreRequest {
+        let steps = choose_all(&found, Strictness::Lenient)?;
+        steps.iter().for_each(|it| eprintln!("{}: restoring volume {}", plan.node_hostname, it.request.name));
+        let owner = v1::NewOwner {
             name: first.name.clone(),
             node: plan.node_id.clone(),
-            restored: found.iter().map(|it| it.0.name.clone()).collect(),
             empty: empty.iter().map(|it| it.name.clone()).collect(),
             epoch: first.epoch,
         };
-        finish_restore(self.client, request).await.map(|()| outcomes)
+        let mut restore =
+            Restore::new(self.client, &steps, Some(Target::NewOwner(owner)), &self.backup.identity, false);
+        if let Err(failure) = restore.run().await {
+            let advice = restore.failed_step().and_then(|step| previous_backup_advice(step, &found));
+            return Err(Failure::failed(failure.to_one_line() + &advice.unwrap_or_default()));
+        }
+        steps.iter().for_each(|it| report_restored(&it.request.name, &it.backup));
+        let outcome = |volume| {
+            if is_project_input(volume, &self.specs) { Outcome::AwaitsUpload } else { Outcome::Empty }
+        };
+        let restored = steps
+            .iter()
+            .map(|it| (it.request.name.clone(), Outcome::Restored { at: it.backup.at.as_micros() }));
+        Ok(empty.iter().map(|it| (it.name.clone(), outcome(it))).chain(restored).collect())
     }
 
     /// Uses the schedule's location or the operator's, whichever has the newest backup. The operator's keys may be newer.
-    async fn find_backups(
-        &self,
-        volume: &v1::Volume,
-        node: &str,
-    ) -> Result<Option<(v1::BackupPlace, Vec<v1::Backup>)>> {
+    async fn find_backups(&self, volume: &v1::Volume, node: &str) -> Result<Option<Source>> {
         let name = &volume.name;
         let list = async |place: v1::BackupPlace| {
-            let request = v1::ListBackups {
-                name: name.clone(),
+            // An interrupted run may have left a copy to replace.
+            let request = v1::RestoreStep {
                 node: node.to_owned(),
                 place: Some(place.clone()),
-                may_be_empty: true,
-                ..Default::default()
+                replace: true,
+                ..scheduled_request(volume)
             };
-            let listed = fetch_backups(self.client, request).await;
-            match listed.map_err(|it| {
-                it.with_subject(&format!("cannot list the backups of {name} in {}", place.to))
-            })? {
-                backups if backups.is_empty() => Err(Failure::failed(format!(
+            match Source::list(self.client, request).await.map_err(|it| it.with_subject(&place.to))? {
+                source if source.facts.backups.is_empty() => Err(Failure::failed(format!(
                     "{} has no backup of {name}; to start it empty, first run: swarmctl volume backup {name} --stop-schedule",
                     place.to
                 ))),
-                backups => Ok(Some((place, backups))),
+                source => Ok(Some(source)),
             }
         };
         let given =
@@ -223,8 +197,14 @@ impl Restorer<'_> {
                     failure.to_one_line(),
                     scheduled.secret
                 ),
-                Ok(Some((_, all)))
-                    if all.iter().filter(|it| !it.unverified).map(|it| it.at).max()
+                Ok(Some(source))
+                    if source
+                        .facts
+                        .backups
+                        .iter()
+                        .filter(|it| !it.is_unverified)
+                        .map(|it| it.at.as_micros())
+                        .max()
                         < self.newest_given(name) => {}
                 listed => return listed,
             }
@@ -273,4 +253,13 @@ impl Restorer<'_> {
             eprintln!("warning: cannot remove the temporary secret {file}: {}", status.message());
         }
     }
+}
+
+fn previous_backup_advice(Step { request, backup }: &Step, sources: &[Source]) -> Option<String> {
+    let all = &sources.iter().find(|it| it.request.name == request.name)?.facts.backups;
+    let previous = all.iter().rfind(|it| !it.is_unverified && it.at < backup.at)?;
+    Some(format!(
+        "; to use the previous backup: swarmctl volume restore {} {} --identity FILE",
+        request.name, previous.name
+    ))
 }

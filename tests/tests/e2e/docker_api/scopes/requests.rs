@@ -295,6 +295,16 @@ fn volumes(method: &str, target: &Objects) -> Vec<Case> {
             case!(Rejected, UpdateHoldRequest, id: "1".to_owned(), event: v1::HoldEvent::Finish.into())
         }
         "AcceptMixedData" => case!(Rejected, AcceptMixedDataRequest, service: target.name("ledger")),
+        "StartRestore" => {
+            let owner = v1::start_restore_request::Target::NewOwner(v1::NewOwner {
+                name,
+                node,
+                ..Default::default()
+            });
+            case!(Rejected, StartRestoreRequest, id: "1".to_owned(), target: Some(owner))
+        }
+        "GetRestore" | "EndRestore" => case!(RejectedUnchecked, RestoreSelector, id: "1".to_owned()),
+        "ResumeRestore" => case!(RejectedUnchecked, ResumeRestoreRequest, id: "1".to_owned()),
         "FinishRestore" => case!(Rejected, FinishRestoreRequest, name: name, node: node),
         _ => return Vec::new(),
     }]
