@@ -4,10 +4,10 @@ use std::time::Instant;
 
 use swarm_proto::v1;
 
-use super::host_directories::fallback;
 use super::images::BuildPurpose;
 use super::prepare::{PreparedDeployment, prepare};
 use super::progress::{self, FollowUntil, Rollout};
+use super::project_paths::fallback;
 use super::seed_volumes::edits::copy_edits;
 use super::summary::print_summary;
 use super::{colocated_members, preview, seed_volumes, up_options};

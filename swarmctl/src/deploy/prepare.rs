@@ -4,11 +4,11 @@ use swarm_compose::{Preview, Project, cluster};
 use swarm_model::SystemFields;
 use swarm_proto::v1;
 
-use super::host_directories::fallback::DirectPath;
-use super::host_directories::{self, HostPathActions, MountHolds};
 use super::images::{self, BuildPurpose};
 use super::preview::{self, DataCopy, Reservation};
 use super::project::open_selected;
+use super::project_paths::fallback::DirectPath;
+use super::project_paths::{self, HostPathActions, MountHolds};
 use super::seed_volumes::edits::PendingEdits;
 use super::seed_volumes::{self, VolumeSeed, Volumes, Workspace};
 use super::{name_clash, recreation, refresh, request, run_mounts, secret_commands, traefik, up_options};
@@ -63,7 +63,7 @@ pub async fn prepare(
     let current_preview = preview::check(client, &project).await?;
     let mut volumes = seed_volumes::list_volumes(client).await?;
     let (mut stack, host_paths) =
-        host_directories::translate(client, &project, &mut volumes, stack_args).await?;
+        project_paths::translate(client, &project, &mut volumes, stack_args).await?;
     add_origin_labels(&mut stack, &name_clash::check_origin(client, &project, &volumes).await?);
     run_mounts::check(client, &stack_args.project.run_mounts, &project, &stack, &volumes).await?;
     seed_volumes::check_external(&stack, &volumes)?;

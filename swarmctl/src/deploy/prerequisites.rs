@@ -3,10 +3,10 @@
 use swarm_model::SystemFields;
 use swarm_proto::v1;
 
-use super::host_directories::MountHolds;
 use super::images::BuildPurpose;
 use super::prepare::{PreparedDeployment, prepare};
 use super::progress::{self, FollowUntil, Rollout};
+use super::project_paths::MountHolds;
 use super::seed_volumes;
 use super::seed_volumes::edits::copy_edits;
 use crate::cli::{StackSpecArgs, WaitArgs};

@@ -12,7 +12,7 @@ use super::stamp::{PathScan, UploadStamp};
 use super::{VolumeSeed, Volumes, Workspace, has_entry, is_filled, is_missing, mirror, read_failure};
 use crate::client::Client;
 use crate::deploy::directory_stats::DirectoryStats;
-use crate::deploy::host_directories::MountHolds;
+use crate::deploy::project_paths::MountHolds;
 use crate::failure::Result;
 
 pub async fn add_refills(
