@@ -149,7 +149,7 @@ impl StreamContext {
                 Some(What::RestoreVolume(request)) => {
                     hold.renew_during(backup::restore(self, request, data, halves)).await
                 }
-                Some(What::ComparePaths(request)) => host_paths::compare_paths(request, halves).await,
+                Some(What::ComparePaths(request)) => host_paths::compare_paths(self, request, halves).await,
                 Some(What::CopyVolumeToHost(request)) => {
                     host_paths::copy_volume(self, request, data, halves).await
                 }

@@ -20,7 +20,7 @@ pub enum FailureCode {
     BrokenPipe = 141,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Failure {
     pub code: FailureCode,
     message: String,

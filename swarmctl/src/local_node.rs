@@ -33,13 +33,7 @@ pub async fn find<'a>(
     paths: &[&str],
 ) -> Result<Option<&'a v1::Node>> {
     let Some(boot_id) = boot_id() else { return Ok(None) };
-    let identify = |path: &Path| {
-        let found = fs::metadata(path).ok()?;
-        let path = path.to_str()?.to_owned();
-        Some(v1::compare_paths::File { path, device: found.dev(), inode: found.ino() })
-    };
-    let files = paths.iter().filter_map(|path| Path::new(path).ancestors().find_map(identify)).collect();
-    let request = &v1::ComparePaths { node: String::new(), boot_id, files };
+    let request = &describe_paths(boot_id, paths);
     let compare = |node: &'a v1::Node| async move {
         let request = v1::ComparePaths { node: node.id.clone(), ..request.clone() };
         (node, tokio::time::timeout(NODE_QUERY_TIMEOUT, ask(client, node, request)).await.ok().flatten())
@@ -48,21 +42,53 @@ pub async fn find<'a>(
     let mut result = Ok(None);
     while let Some((node, answer)) = answers.next().await {
         match (answer, &node.engine) {
-            (Some(true), _) => return Ok(Some(node)),
+            (Some(Answer::SameFiles(_)), _) => return Ok(Some(node)),
             (None, Some(engine)) if may_be_this_machine(engine) => {
                 result = Err(unanswered(&engine.hostname));
                 if node.state() == v1::NodeState::Ready {
                     break;
                 }
             }
-            (Some(false) | None, _) => {}
+            (Some(Answer::OtherFiles) | None, _) => {}
         }
     }
     result
 }
 
+/// Returns the running tasks' mounts of these directories that were replaced after the start, e.g. by a build.
+pub async fn replaced_mounts(
+    client: &Client,
+    node: &v1::Node,
+    paths: &[&str],
+) -> Result<Vec<v1::ReplacedMount>> {
+    let Some(boot_id) = boot_id().filter(|_| !paths.is_empty()) else { return Ok(Vec::new()) };
+    let request =
+        v1::ComparePaths { node: node.id.clone(), list_replaced: true, ..describe_paths(boot_id, paths) };
+    match tokio::time::timeout(NODE_QUERY_TIMEOUT, ask(client, node, request)).await {
+        Ok(Some(Answer::SameFiles(replaced))) => Ok(replaced),
+        _ => {
+            Err(Failure::failed("cannot check the mounted directories on this node").hint("swarmctl status"))
+        }
+    }
+}
+
+enum Answer {
+    SameFiles(Vec<v1::ReplacedMount>),
+    OtherFiles,
+}
+
+fn describe_paths(boot_id: String, paths: &[&str]) -> v1::ComparePaths {
+    let identify = |path: &Path| {
+        let found = fs::metadata(path).ok()?;
+        let path = path.to_str()?.to_owned();
+        Some(v1::compare_paths::File { path, device: found.dev(), inode: found.ino() })
+    };
+    let files = paths.iter().filter_map(|path| Path::new(path).ancestors().find_map(identify)).collect();
+    v1::ComparePaths { boot_id, files, ..Default::default() }
+}
+
 /// Keeps asking a node that may be this machine, because its daemon may be reconnecting. The caller limits the time.
-async fn ask(client: &Client, node: &v1::Node, request: v1::ComparePaths) -> Option<bool> {
+async fn ask(client: &Client, node: &v1::Node, request: v1::ComparePaths) -> Option<Answer> {
     let may_be_local = node.engine.as_ref().is_some_and(may_be_this_machine);
     if !may_be_local && node.state() != v1::NodeState::Ready {
         return None;
@@ -87,7 +113,7 @@ fn may_be_this_machine(engine: &v1::EngineDescription) -> bool {
 }
 
 /// Returns `None` if the node does not answer.
-async fn has_same_files(client: &Client, request: v1::ComparePaths) -> Option<bool> {
+async fn has_same_files(client: &Client, request: v1::ComparePaths) -> Option<Answer> {
     let first_message = v1::BeginTaskStream { task: String::new(), what: Some(What::ComparePaths(request)) };
     let first_message = v1::ToTask { message: Some(v1::to_task::Message::Begin(first_message)) };
     let requests = futures_util::stream::iter([first_message]).chain(futures_util::stream::pending());
@@ -96,14 +122,16 @@ async fn has_same_files(client: &Client, request: v1::ComparePaths) -> Option<bo
         Err(status)
             if matches!(status.code(), tonic::Code::PermissionDenied | tonic::Code::InvalidArgument) =>
         {
-            return Some(false);
+            return Some(Answer::OtherFiles);
         }
         responses => responses.ok()?.into_inner(),
     };
+    let mut replaced = Vec::new();
     loop {
         match responses.message().await.ok()??.message? {
-            Message::Ended(ended) => return Some(ended.exit_code == 0),
-            Message::Refused(_) => return Some(false),
+            Message::ReplacedMount(mount) => replaced.push(mount),
+            Message::Ended(ended) if ended.exit_code == 0 => return Some(Answer::SameFiles(replaced)),
+            Message::Ended(_) | Message::Refused(_) => return Some(Answer::OtherFiles),
             _ => {}
         }
     }

@@ -162,3 +162,35 @@ fn outdated_managers(message: impl Into<String>) -> Failure {
         .cause("the managers run an older version than this swarmctl; nothing was changed")
         .hint("upgrade swarmd on all nodes, then repeat the command")
 }
+
+/// Nodes before format 16 do not list replaced directories, so this compares their creation with the tasks' starts.
+pub async fn replaced_mounts(
+    client: &Client,
+    directories: &[(&str, &v1::Volume)],
+) -> Result<Vec<v1::ReplacedMount>> {
+    let time = |micros| Some(std::time::UNIX_EPOCH + std::time::Duration::from_micros(micros));
+    let mut replaced = Vec::new();
+    for (path, volume) in directories {
+        let created = std::fs::metadata(path).and_then(|it| it.created()).ok();
+        let is_older = |it: &v1::TaskStatus| it.state() == v1::TaskState::Running && time(it.at) < created;
+        if created <= time(volume.directory_since) {
+            continue;
+        }
+        for service in client
+            .list_services()
+            .await?
+            .iter()
+            .filter(|it| volume.services.iter().any(|name| name == it.name()))
+        {
+            let tasks = client.tasks_of(&service.id).await?;
+            if tasks
+                .iter()
+                .any(|it| it.node_id == volume.owner_id && it.status.as_ref().is_some_and(is_older))
+            {
+                replaced
+                    .push(v1::ReplacedMount { service: service.name().to_owned(), path: (*path).to_owned() });
+            }
+        }
+    }
+    Ok(replaced)
+}

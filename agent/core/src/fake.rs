@@ -273,6 +273,7 @@ pub fn test_assignment(task: TaskId, desired: swarm_model::DesiredState) -> swar
         keeps_files: false,
         can_sleep: false,
         is_wake: false,
+        file_rollbacks: BTreeMap::new(),
         settings_version: 0,
     }
 }

@@ -1,4 +1,5 @@
 //! Finds the directories of running tasks that were deleted or replaced on the host, or whose disk was unmounted.
+//! It also reports files that a rollback could not restore.
 
 use std::collections::BTreeMap;
 use std::thread::JoinHandle;
@@ -21,9 +22,9 @@ pub(super) struct DataCheck {
 /// Each container has at most one thread, which stays blocked while one of its file systems hangs.
 #[derive(Default)]
 struct Probe {
-    thread: Option<JoinHandle<Option<DetachedMount>>>,
+    thread: Option<JoinHandle<Option<String>>>,
     started: Option<Instant>,
-    found: Option<DetachedMount>,
+    found: Option<String>,
 }
 
 impl DataCheck {
@@ -41,13 +42,12 @@ impl DataCheck {
             {
                 let (store, task) = (executor.volumes().cloned(), task.clone());
                 let find = move || {
-                    let replaced = || {
-                        task.volume_sources
-                            .iter()
-                            .find_map(|(name, it)| store.as_ref()?.find_replaced(name, it.path.as_ref()))
-                    };
-                    // An error means that the container has exited.
-                    container.detached_mounts().ok()?.pop().or_else(replaced)
+                    let store = store?;
+                    store
+                        .detached_directories(&task, &container)
+                        .first()
+                        .map(describe)
+                        .or_else(|| store.rollback_failure(&task))
                 };
                 probe.thread = std::thread::Builder::new().spawn(find).ok();
                 probe.started = Some(Instant::now());
@@ -55,7 +55,7 @@ impl DataCheck {
             self.probes.insert((task.task, *pid), probe);
         }
         let fault = |((task, _), probe): (&(TaskId, i32), &Probe)| {
-            let detail = describe(probe.found.as_ref()?);
+            let detail = probe.found.clone()?;
             Some(NodeFault { check: NodeCheck::Data, scope: FaultScope::Task(*task), detail })
         };
         self.probes.iter().filter_map(fault).collect()

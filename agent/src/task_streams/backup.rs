@@ -199,8 +199,11 @@ async fn check_attached(node: &StreamContext, volume: String, path: PathBuf, kee
         {
             return None;
         }
-        let mut detached =
-            users.filter_map(|it| executor.container(it.task)?.detached_mounts().ok()).flatten();
+        let mut detached = users
+            .filter_map(|it| {
+                Some(executor.volumes()?.detached_directories(it, &*executor.container(it.task)?))
+            })
+            .flatten();
         detached
             .find(|it| it.source.starts_with(&path))
             .or_else(|| executor.volumes()?.find_replaced(&volume, &path))

@@ -5,16 +5,24 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use swarm_model::{TrashCause, VolumeHostPath};
+use swarm_model::{Assignment, TrashCause, VolumeHostPath};
 use swarm_proto::v1 as wire;
 use tonic::Status;
 
 use super::import::{DataAccess, IfNotEmpty, send_receipt};
 use super::volume::send_result;
-use super::{StreamContext, StreamHalves, reject};
+use super::{StreamContext, StreamHalves, reject, send_message};
+use crate::executor::Executor;
 use crate::volumes::replace::{Content, OldData, Replacement};
 
-pub async fn compare_paths(request: wire::ComparePaths, halves: StreamHalves) -> Result<(), Status> {
+pub async fn compare_paths(
+    node: &StreamContext,
+    request: wire::ComparePaths,
+    halves: StreamHalves,
+) -> Result<(), Status> {
+    let (mut tasks, executor) = (node.queries.running_tasks().await, node.executor.clone());
+    let is_asked = |path: &String| request.list_replaced && request.files.iter().any(|it| it.path == *path);
+    tasks.retain(|task| task.volume_sources.values().any(|it| is_asked(&it.path)));
     let compare = move || {
         let is_same = |file: &wire::compare_paths::File| {
             fs::metadata(&file.path)
@@ -22,11 +30,26 @@ pub async fn compare_paths(request: wire::ComparePaths, halves: StreamHalves) ->
         };
         let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
         match boot_id.trim() == request.boot_id && request.files.iter().all(is_same) {
-            true => Ok(()),
+            true => {
+                Ok(Vec::from_iter(tasks.iter().filter_map(|it| replaced_mounts(&*executor, it)).flatten()))
+            }
             false => Err(io::Error::other("the node does not have the client's files")),
         }
     };
-    send_result(tokio::task::spawn_blocking(compare).await.map_err(io::Error::other).flatten(), halves).await
+    let found = tokio::task::spawn_blocking(compare).await.map_err(io::Error::other).flatten();
+    for mount in found.iter().flatten() {
+        send_message(&halves.1, wire::from_task::Message::ReplacedMount(mount.clone())).await;
+    }
+    send_result(found.map(drop), halves).await
+}
+
+fn replaced_mounts(executor: &dyn Executor, task: &Assignment) -> Option<Vec<wire::ReplacedMount>> {
+    let found = executor.volumes()?.detached_directories(task, &*executor.container(task.task)?);
+    let paths = found
+        .iter()
+        .filter(|it| it.is_replaced)
+        .map(|it| it.source.components().as_path().display().to_string());
+    Some(paths.map(|path| wire::ReplacedMount { service: task.service_name.clone(), path }).collect())
 }
 
 pub async fn copy_volume(

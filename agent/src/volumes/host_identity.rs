@@ -11,7 +11,7 @@ use std::sync::LazyLock;
 
 use serde::{Deserialize, Serialize};
 use swarm_model::{Assignment, Mount, MountKind, ServiceId, TaskId};
-use swarm_runtime::DetachedMount;
+use swarm_runtime::{Container, DetachedMount};
 
 use super::VolumeStore;
 use super::disk_identity::creation_time;
@@ -85,6 +85,22 @@ impl VolumeStore {
             record.starts.truncate(MAX_RECORDED_STARTS);
             let _ = fs::write(self.host_record_path(name), serde_json::to_vec(&record).unwrap_or_default());
         }
+    }
+
+    /// Returns the directories of a running task that were deleted or replaced, also before an automatic restart.
+    /// `status`, backups and deployments all rely on this answer.
+    pub(crate) fn detached_directories(
+        &self,
+        task: &Assignment,
+        container: &Container,
+    ) -> Vec<DetachedMount> {
+        // An error means that the container has exited.
+        let Ok(mut found) = container.detached_mounts() else { return Vec::new() };
+        found.reverse();
+        found.extend(
+            task.volume_sources.iter().filter_map(|(name, it)| self.find_replaced(name, it.path.as_ref())),
+        );
+        found
     }
 
     pub(crate) fn find_replaced(&self, volume: &str, path: &Path) -> Option<DetachedMount> {

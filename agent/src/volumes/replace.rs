@@ -1,5 +1,6 @@
 //! [`VolumeStore::replace`] is the only function that removes or replaces the data of a volume. See ADR 42.
 
+mod deliveries;
 mod location;
 mod mirror;
 mod swap;
@@ -78,7 +79,12 @@ impl VolumeStore {
             )));
         }
         if let Some(mirror) = request.mirror {
-            mirror::check_unchanged(&target, mirror)?;
+            if target.host_path.is_some() || target.layout != DataLayout::Directory {
+                return Err(io::Error::other("the volume is a host path or a mount point"));
+            }
+            if self.delivered_version(request.volume).is_none() {
+                mirror::check_unchanged(&target.path, mirror.uploaded_at, mirror.uploaded_bytes)?;
+            }
             target.layout = DataLayout::Live(mirror.mount_points.iter().map(PathBuf::from).collect());
         }
         Ok(target)
@@ -101,6 +107,7 @@ impl VolumeStore {
         if matches!(content, Content::Nothing)
             && (metadata.is_none() || !has_spare_space(target.container())?)
         {
+            self.record_delivery(request);
             return self.purge(request.volume, &target).map(|()| OldData::Deleted);
         }
         let is_near = |it: &&Claim<'_>| {
@@ -116,6 +123,7 @@ impl VolumeStore {
             metadata,
             keep_as: request.keep_as.filter(|_| target.layout != DataLayout::MountPoint).map(Path::to_owned),
             target: target.clone(),
+            upload: request.delivery().map(|it| self.delivered_version(request.volume).unwrap_or(it.before)),
         })?;
         let prepared = self.stage(&claim, content, recovered.as_ref()).and_then(|()| {
             // Staging may have taken hours.
@@ -133,7 +141,8 @@ impl VolumeStore {
                 _ => error,
             })
         });
-        let swapped = prepared.and_then(|_guard| self.swap(&mut claim));
+        let swapped =
+            prepared.and_then(|_guard| self.swap(&mut claim)).inspect(|_| self.record_delivery(request));
         // An entry that was copied is deleted only now. The next sweep repeats a deletion that fails here.
         let is_unwanted = matches!(claim.entry.phase, Phase::Staging | Phase::Deleting);
         for unwanted in

@@ -73,6 +73,9 @@ pub(crate) struct TrashRecord {
     pub metadata: Option<TrashMetadata>,
     /// The old data gets this name beside the target, instead of staying in the trash.
     pub keep_as: Option<PathBuf>,
+    /// The version of a read-only directory that the old data is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upload: Option<swarm_model::FullUpload>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -167,6 +167,8 @@ pub fn wire_volume(view: &VolumeView) -> v1::Volume {
         }),
         directory: volume.current_host_path().map(Into::into),
         emptied_at: volume.emptied_at.map_or(0, |it| it.as_micros()),
+        file_rollback: volume.file_rollback.as_ref().map(Into::into),
+        has_pinned_files: volume.current_fallback_files().is_some_and(|it| it.is_pinned),
         unfinished_restore: view.unfinished_restore.clone().unwrap_or_default(),
         was_only_read: !volume.unmounts.is_empty() && volume.unmounts.iter().all(|it| it.mount.read_only),
         directory_since: volume.host_path_since.map_or(0, |at| at.as_micros()),

@@ -93,7 +93,7 @@ impl Volumes for Operations {
         &self,
         request: Request<v1::SetFallbackFilesRequest>,
     ) -> Reply<v1::SetFallbackFilesResponse> {
-        let (by, v1::SetFallbackFilesRequest { name, files, dry_run }) = split_principal(request)?;
+        let (by, v1::SetFallbackFilesRequest { name, files, dry_run, pin }) = split_principal(request)?;
         let files = files.into_iter().map(|(path, v1::FallbackFile { content, uid, gid, mode })| {
             (path, swarm_model::FallbackFile { content: swarm_model::FileContent(content), uid, gid, mode })
         });
@@ -101,7 +101,7 @@ impl Volumes for Operations {
         let FallbackPlan { is_outdated, had_files } =
             self.query(&by, PlanFallbackFiles { volume: name.clone(), files: files.clone() }).await?;
         if !dry_run {
-            self.command(by, SetFallbackFiles { volume: name, files }).await?;
+            self.command(by, SetFallbackFiles { volume: name, files, pin }).await?;
         }
         Ok(Response::new(v1::SetFallbackFilesResponse { is_outdated, had_files }))
     }

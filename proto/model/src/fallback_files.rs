@@ -15,6 +15,10 @@ pub struct FallbackFiles {
     pub version: u64,
     /// The files by their path inside the volume.
     pub files: BTreeMap<String, FallbackFile>,
+    /// The host path has changed since these files were read, and that change was deployed as an upload. A rollback must
+    /// not bring it back, so tasks get these files on the path's node too.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub is_pinned: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -138,7 +142,8 @@ mod tests {
             ],
             ..ContainerSpec::default()
         };
-        let fallback = FallbackFiles { version: 7, files: files(&["a.conf", "sub/b", "subway"]) };
+        let fallback =
+            FallbackFiles { version: 7, is_pinned: false, files: files(&["a.conf", "sub/b", "subway"]) };
         fallback.replace_mounts("conf", &mut container);
         let describe = |usage: &FileUse| match &usage.target {
             FileTarget::Path { path, .. } => format!("{} {path}", usage.file.name),

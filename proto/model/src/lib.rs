@@ -154,7 +154,7 @@ pub use port::{
     PortRange, PortSpec, Protocol, SessionAffinity, TrafficPolicy,
 };
 pub use preview::{Preview, RestoredPreview};
-pub use project_record::{PathRecord, PathStorage, ProjectRecord};
+pub use project_record::{Delivery, FullUpload, PathRecord, PathStorage, ProjectRecord};
 pub use readiness::{FailingCheck, PortStatus, ReadinessPolicy, WaivablePorts};
 pub use rebuild::{BackupContents, ListedVolume, Rebuild};
 pub use resources::{Limits, Resources, format_size};

@@ -12,6 +12,32 @@ pub struct ProjectRecord {
     pub files: Vec<String>,
     /// Whether a CI job created the stack. Later jobs store their new writable directories in volumes too.
     pub is_from_ci: bool,
+    /// The read-only directories whose files this revision replaced, by volume name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub deliveries: BTreeMap<String, Delivery>,
+}
+
+/// A version of a directory that services only read.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FullUpload {
+    /// The latest modification time, in microseconds since the Unix epoch.
+    pub newest_micros: u64,
+    pub bytes: u64,
+    pub digest: u64,
+}
+
+/// The replacement of one version of a directory by another.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Delivery {
+    pub before: FullUpload,
+    pub after: FullUpload,
+    /// 0 if a client has uploaded `after`. For a rollback, the node takes `after` from its trash, and this number
+    /// exceeds that of every earlier rollback.
+    pub rollback: u64,
+}
+
+impl Delivery {
+    pub const FORMAT: u32 = 16;
 }
 
 impl ProjectRecord {

@@ -302,6 +302,9 @@ pub struct Assignment {
     /// Whether the task follows a sleep of its service, with no update by an operator in between.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub is_wake: bool,
+    /// [`crate::Volume::file_rollback`] by volume name. These are live settings.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub file_rollbacks: BTreeMap<String, crate::Delivery>,
     /// The service's version if it is a standalone container, whose live settings may change. Otherwise 0. It is not
     /// stored, so a new agent process applies the settings again.
     #[serde(skip)]

@@ -59,6 +59,9 @@ pub struct Volume {
     /// A copy of the host path, if services only read that path.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fallback_files: Option<crate::FallbackFiles>,
+    /// The files that a rollback of the stack has ordered back, until a deployment delivers others.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub file_rollback: Option<crate::Delivery>,
     /// The options of Docker's `local` driver. A volume with options has no data: see [`crate::LocalVolume`].
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub driver_options: BTreeMap<String, String>,
@@ -131,6 +134,7 @@ impl Volume {
             unmounts: Vec::new(),
             host_path: None,
             fallback_files: None,
+            file_rollback: None,
             driver_options: BTreeMap::new(),
             host_path_since: None,
             pending_trash: BTreeMap::new(),

@@ -176,6 +176,8 @@ fn assignments_share_specs_on_the_wire() {
         keeps_files: true,
         can_sleep: true,
         is_wake: true,
+        file_rollbacks: [("site".to_owned(), swarm_model::Delivery { rollback: 7, ..Default::default() })]
+            .into(),
         settings_version: 7,
         bind_paths: vec!["/srv".to_owned()],
         volume_epochs: [("data".to_owned(), 7)].into(),

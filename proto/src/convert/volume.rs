@@ -11,7 +11,9 @@ use crate::v1 as wire;
 messages! {
     VolumeHostPath as VolumeDirectory { node as node_id, path, is_file }
     HostSource { path, is_file, beneath }
-    ProjectRecord { paths, files, is_from_ci }
+    ProjectRecord { paths, files, is_from_ci, deliveries }
+    Delivery { before, after, rollback }
+    FullUpload { newest_micros, bytes, digest }
     PathRecord { storage, real_path }
     UndoOptions { id: undo_id, purge }
     TrashTerms { id, at, retention as retention_micros, stack, accounts }

@@ -28,6 +28,7 @@ mod shared_objects;
 mod single_container;
 mod size_limits;
 mod storage;
+mod translation;
 mod volumes_from;
 mod warm_copies;
 mod x_swarm;
@@ -40,9 +41,9 @@ pub use preview::short_image_name;
 pub use reference_page::reference_page;
 pub use size_limits::check_size;
 pub use storage::stated_storage;
+pub use translation::{MountSource, Translation};
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
 
 use swarm_model::{FileKind, NetworkSpec, ServiceSpec};
 
@@ -50,8 +51,6 @@ use crate::error::Error;
 use crate::project::Project;
 use crate::route_syntax;
 use crate::yaml_node::SourcePosition;
-use draft::ServiceDraft;
-use local_tree::LocalTree;
 use volumes_from::MountSources;
 
 /// The cluster objects of a project. Their names are prefixed with the project name.
@@ -115,6 +114,8 @@ pub struct ProjectPath {
     pub dedicated_volume: String,
     /// The volume that stores the path or a parent directory. `None` if the files become configs or secrets.
     pub volume: Option<String>,
+    /// The `display_path` of the directory whose volume stores this path, or else this path's own.
+    pub root: String,
     /// At least one service, possibly of an inactive profile, mounts the path as writable.
     pub is_written: bool,
     /// The services that mount the path, by their names in the Compose files, with their targets.
@@ -247,63 +248,7 @@ impl Stack {
     ///
     /// Fails with a suggested alternative if the project uses a feature that the cluster does not support.
     pub fn new(project: &Project, context: &dyn TranslationContext) -> Result<Self, Error> {
-        check_size(project)?;
-        let inactive_services =
-            project.disabled_services.keys().map(|name| format!("{}_{name}", project.project_name)).collect();
-        let mut stack =
-            Self { inactive_services, stated_storage: stated_storage(project)?, ..Self::default() };
-        stack.notes.extend(project.misplaced_options.iter().map(|option| Note {
-            position: option.position.clone(),
-            key: option.key.clone(),
-            text: format!("ignored at {}; {}", option.position, option.fix),
-            subject: NoteSubject::LikelyMistake,
-        }));
-        let shared = Rc::new(shared_objects::read(project, &mut stack)?);
-        let tree = LocalTree::new(project, context);
-        let groups = placement_groups::find(project, &shared, &tree, &mut stack.notes);
-        for (name, node) in project.entries("services") {
-            let within = |error: Error| error.under_key(name).under_key("services");
-            let mut draft = ServiceDraft::new(name, node, &shared);
-            let key = format!("services.{name}");
-            key_support::apply(service::KEY_RULES, node, &mut draft, &key, &mut stack.notes)
-                .map_err(within)?;
-            if let Some(node) = node.get("build") {
-                let build = build::read(node, &format!("{key}.build"), &shared, &mut stack);
-                draft.service.build = Some(build.map_err(|error| within(error.under_key("build")))?);
-            }
-            if let Some(x_swarm_node) = node.get("x-swarm") {
-                x_swarm::apply(x_swarm_node, node, &mut draft, &mut stack.notes)
-                    .map_err(|error| within(error.under_key("x-swarm")))?;
-            }
-            draft.task().placement.group = groups.get(name).cloned();
-            let uploaded_targets = local_files::add_mounts(&mut draft, &mut stack, project, &tree);
-            let volumes_from = volumes_from::read(node, &shared).map_err(within)?;
-            stack
-                .mount_sources
-                .insert(name.clone(), MountSources { node: node.clone(), uploaded_targets, volumes_from });
-            let mut member = draft.finish(node).map_err(within)?;
-            for (step, job) in pre_start::create_jobs(name, node, &mut member) {
-                if project.entries("services").any(|(other, _)| *other == step) {
-                    let error = node
-                        .error(format!("has a pre_start step that would run as the job {step}, but a service already has that name"));
-                    return Err(within(error.advice("rename the conflicting service")));
-                }
-                stack.services.insert(step, job);
-            }
-            stack.services.insert(name.clone(), member);
-        }
-        volumes_from::check(&stack)?;
-        network::resolve_sidecars(&mut stack);
-        network::choose_primary_networks(project, &mut stack);
-        network::add_link_aliases(project, &mut stack);
-        stack.backups = backups::read(project, &shared, &stack)?;
-        stack.warm_copies = warm_copies::read(project, &stack)?;
-        if let Some(preview) = &project.preview {
-            preview::derive(&mut stack, project, preview)?;
-        }
-        stack.drop_unused_files();
-        stack.normalize_and_validate(project)?;
-        Ok(stack)
+        Translation::new(project)?.finish(context)
     }
 
     fn normalize_and_validate(&mut self, project: &Project) -> Result<(), Error> {

@@ -110,7 +110,7 @@ impl ForegroundArgs {
 }
 
 /// The services of a deployment whose containers end with the command.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone)]
 pub enum TransientServices {
     #[default]
     None,

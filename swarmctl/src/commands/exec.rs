@@ -168,7 +168,7 @@ async fn run_session(
                     | TaskReply::BackupProgress(_)
                     | TaskReply::Backup(_)
                     | TaskReply::Networks(_) | TaskReply::TrashEntry(_) | TaskReply::TrashReceipt(_)
-                    | TaskReply::StoredCopy(_),
+                    | TaskReply::StoredCopy(_) | TaskReply::ReplacedMount(_),
                 )
                 | None => return Err(disconnected_error()),
             },

@@ -7,7 +7,7 @@ use swarm_proto::v1;
 use super::images::BuildPurpose;
 use super::prepare::{PreparedDeployment, prepare};
 use super::progress::{self, FollowUntil, Rollout};
-use super::project_paths::fallback;
+use super::project_paths::{fallback, remote};
 use super::seed_volumes::edits::copy_edits;
 use super::summary::print_summary;
 use super::{colocated_members, preview, seed_volumes, up_options};
@@ -65,7 +65,16 @@ async fn copy_data(client: &Client, args: &DeployArgs, prepared: &mut PreparedDe
     crate::published_ports::warn_of_unknown_addresses(client, &spec.services).await;
     seed_volumes::refill::hold_users(client, &prepared.volume_seeds, &mut prepared.holds).await?;
     seed_volumes::fill_volumes(client, &spec, std::mem::take(&mut prepared.volume_seeds), quiet).await?;
-    copy_edits(client, std::mem::take(&mut prepared.edits), quiet).await?;
+    let has_edits = prepared.edits.iter().any(|it| it.summary().is_some());
+    let deliveries = copy_edits(client, std::mem::take(&mut prepared.edits), quiet).await?;
+    if prepared.changes.is_empty() {
+        let accepts_edits = args.stack_args.merge_local_files || has_edits || !prepared.is_unchanged;
+        prepared
+            .undelivered
+            .extend(remote::find_undelivered(client, &prepared.remote_paths, accepts_edits).await?);
+    }
+    prepared.is_unchanged &= deliveries.is_empty();
+    prepared.request.spec.get_or_insert_default().project.get_or_insert_default().deliveries = deliveries;
     if let Some(copy) = prepared.data_copy.take() {
         copy.run(client, &spec, quiet).await?;
     }
@@ -152,7 +161,12 @@ async fn roll_out(
         ExitedServicePolicy::Keep => Reruns::default(),
     };
     let stack = send(client, prepared, *keep_failed, reruns.are_in_request).await?;
-    let rollout = Rollout { changes: &prepared.changes, supersedes_previous, until };
+    let rollout = Rollout {
+        changes: &prepared.changes,
+        undelivered: &prepared.undelivered,
+        supersedes_previous,
+        until,
+    };
     let follow = progress::follow(client, stack, &requested, &rollout, started, wait);
     reruns.wait_with_rollout(client, follow, &requested, wait).await
 }

@@ -2,21 +2,14 @@
 //!
 //! "Content" is uploaded with each deployment. "Data" initializes a volume once.
 
-use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use swarm_compose::Project;
-use swarm_compose::cluster::{
-    ExistingVolume, LocalPathKind, Permissions, Stack, TranslationContext, stated_storage,
-};
-use swarm_model::{FallbackFiles, FileKind, HostPathKind, PathStorage, SystemFields};
-
-use super::seed_volumes::{Volumes, can_sync};
+use swarm_compose::cluster::{LocalPathKind, Permissions};
+use swarm_model::{FallbackFiles, FileKind, HostPathKind, SystemFields};
 
 /// The limits of an uploaded directory. A directly mounted directory of this size has fallback files.
 const MAX_UPLOADED_FILES: usize = FallbackFiles::MAX_FILES;
@@ -27,16 +20,6 @@ const SENSITIVE_NAMES: [&str; 2] = [".env", ".git"];
 const PLACEHOLDER_FILES: [&str; 2] = [".gitkeep", ".keep"];
 /// Entries that Git usually ignores and that do not indicate writes by a service.
 const IGNORED_NAMES: [&str; 2] = [".DS_Store", "__pycache__"];
-
-/// Translates the project into a stack, given the cluster's existing volumes.
-pub fn to_stack(project: &Project, volumes: &Volumes) -> Result<Stack, swarm_compose::Error> {
-    let mounted = volumes.values().filter(|volume| !volume.services.is_empty());
-    let host_paths = mounted.filter_map(|volume| Some((volume.name.clone(), host_path(volume)?)));
-    Stack::new(
-        project,
-        &LocalContext { host_paths: host_paths.collect(), ..LocalContext::new(project, volumes)? },
-    )
-}
 
 /// Returns [`LocalPathKind::HostBacked`] for a volume that has a host path, or had one before it was moved.
 pub fn host_path(volume: &swarm_proto::v1::Volume) -> Option<LocalPathKind> {
@@ -50,70 +33,6 @@ pub fn transient_directory(volume: &swarm_proto::v1::Volume) -> Option<&swarm_pr
     volume.directory.as_ref().filter(|_| volume.labels.is_transient())
 }
 
-pub struct LocalContext<'a> {
-    volumes: &'a Volumes,
-    /// The volumes that use a node's path, and so get no upload.
-    pub host_paths: BTreeMap<String, LocalPathKind>,
-    /// The paths whose storage does not depend on their files.
-    stated: BTreeMap<String, PathStorage>,
-    /// Collects the errors for the directories whose repository cannot be read. They are translated as volumes.
-    pub unreadable: RefCell<BTreeMap<String, String>>,
-}
-
-impl<'a> LocalContext<'a> {
-    pub fn new(project: &Project, volumes: &'a Volumes) -> Result<Self, swarm_compose::Error> {
-        Ok(Self {
-            volumes,
-            host_paths: BTreeMap::new(),
-            stated: stated_storage(project)?,
-            unreadable: RefCell::default(),
-        })
-    }
-}
-
-impl TranslationContext for LocalContext<'_> {
-    fn classify_path(&self, path: &str, is_written: bool) -> LocalPathKind {
-        match self.stated.get(path) {
-            Some(PathStorage::Volume) if Path::new(path).is_file() => {
-                LocalPathKind::DataFile { reason: "listed in x-swarm.storage" }
-            }
-            Some(PathStorage::Volume) => classify_path(path, true),
-            Some(PathStorage::Upload) => classify_path(path, false),
-            Some(PathStorage::Direct) | None => classify_path(path, is_written),
-        }
-    }
-
-    fn tracked_files(&self, path: &str) -> Option<LocalPathKind> {
-        if self.stated.contains_key(path) {
-            return None;
-        }
-        let classified = classify_git_directory(path);
-        classified
-            .map_err(|error| self.unreadable.borrow_mut().insert(path.to_owned(), error.to_string()))
-            .ok()?
-            .ok()
-    }
-
-    fn classify_encoded_text(&self, path: &str) -> Option<LocalPathKind> {
-        classify_encoded_text(path).filter(|_| !self.stated.contains_key(path))
-    }
-
-    fn can_sync(&self, path: &str) -> bool {
-        can_sync(path)
-    }
-
-    fn host_path(&self, volume: &str) -> Option<LocalPathKind> {
-        self.host_paths.get(volume).cloned()
-    }
-
-    fn volume(&self, name: &str) -> Option<ExistingVolume> {
-        self.volumes.get(name).map(|volume| ExistingVolume {
-            is_mounted: !volume.services.is_empty(),
-            receives_edits: volume.labels.upload_hashes().is_some(),
-        })
-    }
-}
-
 /// Returns why a directory becomes a volume instead of an upload. `None` if uploadable or marked by `.gitkeep`.
 pub fn implicit_data_reason(path: &str) -> Option<String> {
     let has_placeholder = PLACEHOLDER_FILES.iter().any(|name| Path::new(path).join(name).exists());
@@ -123,7 +42,7 @@ pub fn implicit_data_reason(path: &str) -> Option<String> {
 /// Returns a Git-tracked directory as content.
 ///
 /// The inner error is the reason why the directory is data instead, usually a sign that a service writes to it.
-fn classify_git_directory(path: &str) -> io::Result<Result<LocalPathKind, String>> {
+pub(super) fn classify_git_directory(path: &str) -> io::Result<Result<LocalPathKind, String>> {
     let has = |path: &str, names: &[&str]| path.split('/').any(|name| names.contains(&name));
     let mut listing = UploadListing::default();
     if let Err(reason) = listing.add_directory(Path::new(path), "") {
@@ -294,7 +213,7 @@ fn is_text(path: &str) -> bool {
 }
 
 /// Recognizes UTF-16 and UTF-32 by their byte order marks, and 8-bit encodings by the absence of control characters.
-fn classify_encoded_text(path: &str) -> Option<LocalPathKind> {
+pub(super) fn classify_encoded_text(path: &str) -> Option<LocalPathKind> {
     let metadata =
         fs::metadata(path).ok().filter(|metadata| file_data_reason(path, metadata, false).is_none())?;
     let bytes = fs::read(path).ok().filter(|bytes| !bytes.is_empty())?;

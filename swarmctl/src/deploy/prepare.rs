@@ -8,7 +8,8 @@ use super::images::{self, BuildPurpose};
 use super::preview::{self, DataCopy, Reservation};
 use super::project::open_selected;
 use super::project_paths::fallback::DirectPath;
-use super::project_paths::{self, HostPathActions, MountHolds};
+use super::project_paths::remote::RemotePath;
+use super::project_paths::{self, MountHolds, PathActions};
 use super::seed_volumes::edits::PendingEdits;
 use super::seed_volumes::{self, VolumeSeed, Volumes, Workspace};
 use super::{name_clash, recreation, refresh, request, run_mounts, secret_commands, traefik, up_options};
@@ -30,6 +31,9 @@ pub struct PreparedDeployment {
     /// The names of the volumes that hold uploaded project paths, limited to new volumes unless the stack is new.
     pub new_upload_volumes: Vec<String>,
     pub direct_paths: Vec<DirectPath>,
+    pub remote_paths: Vec<RemotePath>,
+    /// The paths whose local changes the services do not get.
+    pub undelivered: Vec<String>,
     pub notes: Vec<cluster::Note>,
     pub warnings: Vec<String>,
     /// The warning about Traefik labels that nothing serves.
@@ -46,7 +50,7 @@ pub struct PreparedDeployment {
 struct Translation<'a> {
     project: Project,
     stack: cluster::Stack,
-    host_paths: HostPathActions,
+    host_paths: PathActions,
     volumes: Volumes,
     holds: &'a mut MountHolds,
 }
@@ -111,15 +115,7 @@ async fn build_and_plan(
             .hint("deploy the whole preview first"));
     }
     let is_deployment = matches!(purpose, BuildPurpose::Deployment);
-    if is_deployment && stack_args.images.with_registry_auth {
-        let pulled = stack.services.values().filter(|it| it.build.is_none() || stack_args.images.no_build);
-        crate::registry_auth::store_logins(client, pulled.map(|it| &*it.spec.task.container.image.name))
-            .await;
-    }
-    images::keep_existing(client, &mut stack, stack_args, &project, quiet).await;
-    if !stack_args.images.no_build {
-        images::build(client, &mut stack, purpose, quiet).await?;
-    }
+    provide_images(client, stack_args, &project, &mut stack, purpose, quiet).await?;
     force_recreate(client, &mut stack, stack_args, services, &host_paths.remounted_services).await?;
     let mut request = dry_run_request(stack_args, services, &project, &mut stack);
     let (mut workspace, conversion) =
@@ -166,6 +162,8 @@ async fn build_and_plan(
         edits,
         new_upload_volumes,
         direct_paths: host_paths.direct_paths,
+        remote_paths: host_paths.remote_paths,
+        undelivered: Vec::from_iter(workspace.undelivered.take()),
         monitored_services: monitored_services(&project, &stack),
         traefik_warning: traefik::unserved_labels_warning(client, &project, &stack).await?,
         notes: stack.notes,
@@ -174,6 +172,26 @@ async fn build_and_plan(
         data_copy,
         holds: std::mem::take(holds),
     })
+}
+
+async fn provide_images(
+    client: &Client,
+    stack_args: &StackSpecArgs,
+    project: &Project,
+    stack: &mut cluster::Stack,
+    purpose: BuildPurpose<'_>,
+    quiet: bool,
+) -> Result<()> {
+    if matches!(purpose, BuildPurpose::Deployment) && stack_args.images.with_registry_auth {
+        let pulled = stack.services.values().filter(|it| it.build.is_none() || stack_args.images.no_build);
+        crate::registry_auth::store_logins(client, pulled.map(|it| &*it.spec.task.container.image.name))
+            .await;
+    }
+    images::keep_existing(client, stack, stack_args, project, quiet).await;
+    if !stack_args.images.no_build {
+        images::build(client, stack, purpose, quiet).await?;
+    }
+    Ok(())
 }
 
 /// Rejects `compose run` if its deployment would change a service that `request` does not list.

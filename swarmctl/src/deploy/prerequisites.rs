@@ -109,7 +109,8 @@ async fn roll_out_dependencies(
     }
     // Do not wait for an unchanged stack that failed earlier, because the one-off command may be the repair.
     if !(response.changes.is_empty() && stack.state() == v1::stack::State::Failed) {
-        let rollout = Rollout { changes: &response.changes, supersedes_previous: false, until };
+        let rollout =
+            Rollout { changes: &response.changes, undelivered: &[], supersedes_previous: false, until };
         progress::await_rollout(client, stack, &rollout, wait).await?;
     }
     reruns::await_dependencies(client, own, wait).await

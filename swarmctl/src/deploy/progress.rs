@@ -10,7 +10,7 @@ use swarm_proto::{port_address, v1};
 use tonic::Code as Status;
 
 use super::change_text::short_name;
-use super::{failure_logs, preview};
+use super::{failure_logs, file_rollbacks, preview};
 use crate::cli::WaitArgs;
 use crate::client::Client;
 use crate::failure::{Failure, FailureCode, Result};
@@ -42,6 +42,8 @@ impl FollowUntil {
 
 pub struct Rollout<'a> {
     pub changes: &'a [v1::Change],
+    /// The project paths whose local changes the services do not get.
+    pub undelivered: &'a [String],
     /// Whether the previous deployment had not finished, so that its services are awaited too.
     pub supersedes_previous: bool,
     pub until: FollowUntil,
@@ -97,7 +99,11 @@ pub async fn follow(
     };
     let services = if count == 1 { "1 service".to_owned() } else { format!("{count} services") };
     if rollout.changes.is_empty() {
-        eprintln!("{name} is up to date: {services}   {seconds:.1} s");
+        let state = match rollout.undelivered {
+            [] => "up to date".to_owned(),
+            paths => format!("deployed without the local changes in {}", paths.join(", ")),
+        };
+        eprintln!("{name} is {state}: {services}   {seconds:.1} s");
         return Ok(());
     }
     let mut earlier = stack.revisions.iter().filter(|it| it.number < stack.revision);
@@ -258,6 +264,7 @@ async fn watch_rollout(
                 );
             }
             State::RolledBack => {
+                file_rollbacks::await_files(client, &stack).await;
                 let what = format!("stack {name} failed to deploy and was rolled back");
                 let failure = Failure::new(FailureCode::RolledBack, what).cause(cause());
                 return Err(
@@ -283,6 +290,7 @@ async fn watch_rollout(
         stack = get(client, &name).await?;
     }
     watcher.finish();
+    file_rollbacks::await_files(client, &stack).await;
     Ok(Some(stack))
 }
 

@@ -57,6 +57,13 @@ pub async fn start(client: &Client, names: &[String], wait: &WaitArgs) -> Result
 /// Warns if services are about to run on a CI job's checkout. Only a deployment converts such a mount.
 pub async fn warn_of_transient_mounts(client: &Client, names: &[String]) {
     for volume in seed_volumes::list_volumes(client).await.unwrap_or_default().values() {
+        if let Some(service) = volume.services.iter().find(|it| volume.has_pinned_files && names.contains(it))
+        {
+            let path = volume.labels.project_path().unwrap_or(&volume.name);
+            eprintln!(
+                "warning: {service} uses an earlier copy of {path} since a rollback; to deploy your edits: swarmctl up"
+            );
+        }
         if let Some(directory) = local_files::transient_directory(volume)
             && let Some(service) = volume.services.iter().find(|it| names.contains(it))
         {
@@ -158,7 +165,7 @@ async fn plan_refresh(client: &Client, args: &ProjectArgs, names: &[String]) -> 
     specs.retain(|spec| uses_uploads(spec, &volumes));
     let translated = open_origin_project(args, &mut specs).and_then(|project| {
         let Some(project) = project else { return Ok(None) };
-        let stack = local_files::to_stack(&project, &volumes).map_err(project::to_failure)?;
+        let stack = super::project_paths::to_stack(&project, &volumes).map_err(project::to_failure)?;
         Ok(Some((project, stack)))
     });
     let (project, mut stack) = match translated {

@@ -15,6 +15,7 @@ pub mod stored_copy;
 mod upload;
 mod volume_mounts;
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
@@ -64,6 +65,8 @@ pub struct Workspace {
     merge_local_files: bool,
     /// The volumes that were transient mounts before this command. Their services are held.
     pub converted: BTreeSet<String>,
+    /// The paths with local changes that are not copied.
+    pub undelivered: RefCell<BTreeSet<String>>,
 }
 
 impl Workspace {
@@ -77,7 +80,13 @@ impl Workspace {
             location_hash,
             merge_local_files,
             converted: BTreeSet::new(),
+            undelivered: RefCell::default(),
         }
+    }
+
+    fn warn_undelivered(&self, advice: advice::VolumeAdvice<'_>, change: &str) {
+        advice.warn(change);
+        self.undelivered.borrow_mut().insert(advice.path().to_owned());
     }
 
     /// A new checkout is no restore, so its files may join the output of an earlier job.

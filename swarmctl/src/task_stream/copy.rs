@@ -214,7 +214,8 @@ impl CopyStream {
                     | TaskReply::Build(_)
                     | TaskReply::BackupProgress(_)
                     | TaskReply::Backup(_)
-                    | TaskReply::Networks(_),
+                    | TaskReply::Networks(_)
+                    | TaskReply::ReplacedMount(_),
                 )
                 | None => return Err(disconnected_error()),
             }

@@ -151,6 +151,8 @@ fn start_container(
             .memory
             .initial_score(assignment.spec.reservations.memory_bytes, &containers.node.tasks);
     }
+    // The data check reports a failure. The task may well run on the newer files.
+    let _ = containers.storage.volumes().roll_back_files(assignment, containers.storage.locks());
     let volumes = assignment.spec.container.volumes().map(str::to_owned).collect();
     let start_guard = containers.storage.locks().mark_starting(volumes);
     state_writer::write_task(&containers.node, task);

@@ -1,4 +1,4 @@
-//! Changes a running container: its cgroup limits, its networks, and an operator's pause.
+//! Changes a running container: its cgroup limits, its networks, its delivered files, and an operator's pause.
 
 use std::sync::Arc;
 
@@ -10,10 +10,20 @@ use swarm_runtime::Container;
 
 use super::LocalNode;
 use super::data_path::{DataPath, networks};
+use super::storage::Storage;
 use crate::container::runtime_resources;
 
 /// Held while a pause starts or ends, so that the events have the order of the changes.
 static PAUSE_LOCK: Mutex<()> = Mutex::new(());
+
+pub(super) fn roll_back_files(node: Arc<LocalNode>, storage: Arc<Storage>, assignment: Arc<Assignment>) {
+    node.task_tracker.clone().spawn(async move {
+        let (task, version) = (assignment.task, assignment.settings_version);
+        let work = move || storage.volumes().roll_back_files(&assignment, storage.locks());
+        let result = tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string()).flatten();
+        node.events.send(Event::SettingsApplied { task, version, result }).await;
+    });
+}
 
 pub(super) fn apply_settings(node: Arc<LocalNode>, data_path: Arc<DataPath>, assignment: Arc<Assignment>) {
     node.task_tracker.clone().spawn(async move {

@@ -5,11 +5,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-use swarm_proto::v1::import_volume::Mirror;
-
 use super::remove_entry;
 use crate::volumes::directory::{Directory, rename};
-use crate::volumes::trash::{DataLayout, DataLocation};
 
 /// The maximum directory depth. Each level holds several file descriptors open.
 const MAX_DEPTH: usize = 128;
@@ -17,12 +14,13 @@ const MAX_DEPTH: usize = 128;
 const NEXT_LINK: &str = "link";
 
 /// Fails if the volume has files that did not come with its last upload.
-pub(super) fn check_unchanged(target: &DataLocation, mirror: &Mirror) -> io::Result<()> {
-    if target.host_path.is_some() || target.layout != DataLayout::Directory {
-        return Err(io::Error::other("the volume is a host path or a mount point"));
-    }
-    let uploaded_at = UNIX_EPOCH + Duration::from_micros(mirror.uploaded_at);
-    let (mut pending, mut bytes) = (vec![target.path.clone()], 0);
+pub(super) fn check_unchanged(
+    root: &Path,
+    newest_micros: u64,
+    uploaded_bytes: Option<u64>,
+) -> io::Result<()> {
+    let uploaded_at = UNIX_EPOCH + Duration::from_micros(newest_micros);
+    let (mut pending, mut bytes) = (vec![root.to_owned()], 0);
     while let Some(directory) = pending.pop() {
         for entry in fs::read_dir(directory)? {
             let (path, found) = entry.and_then(|it| Ok((it.path(), it.metadata()?)))?;
@@ -31,7 +29,7 @@ pub(super) fn check_unchanged(target: &DataLocation, mirror: &Mirror) -> io::Res
             } else if found.is_file() && found.len() > 0 {
                 bytes += found.len();
                 if found.modified()? > uploaded_at {
-                    let name = path.strip_prefix(&target.path).unwrap_or(&path).display();
+                    let name = path.strip_prefix(root).unwrap_or(&path).display();
                     return Err(io::Error::other(format!(
                         "{name} was written to the volume after its last upload"
                     )));
@@ -39,7 +37,7 @@ pub(super) fn check_unchanged(target: &DataLocation, mirror: &Mirror) -> io::Res
             }
         }
     }
-    match mirror.uploaded_bytes.is_none_or(|uploaded| uploaded == bytes) {
+    match uploaded_bytes.is_none_or(|uploaded| uploaded == bytes) {
         true => Ok(()),
         false => Err(io::Error::other("the volume no longer has the files of its last upload")),
     }

@@ -10,6 +10,8 @@ use crate::volumes::trash::{Entry, Phase, has_spare_space};
 
 /// Beyond this number, the stack with the most entries loses its oldest one.
 const MAX_ENTRIES: usize = 1024;
+/// One of these versions may be that of a failed release.
+const KEPT_UPLOADS: usize = 2;
 /// The record of a slot that cannot be found outlives its expiry by this long, because the disk may be mounted again.
 const MISSING_SLOT_GRACE: Duration = Duration::from_secs(30 * 24 * 3600);
 
@@ -35,6 +37,21 @@ impl VolumeStore {
         entries.into_iter().filter_map(sweep).collect()
     }
 
+    /// A stack can be rolled back at any time, so the latest earlier versions of a directory do not expire.
+    fn is_previous_upload(&self, entry: &Entry) -> bool {
+        let is_version = |it: &Entry| it.record.volume == entry.record.volume && it.record.upload.is_some();
+        is_version(entry)
+            && self.directory().join(&entry.record.volume).exists()
+            && self
+                .trash()
+                .scan()
+                .into_iter()
+                .rev()
+                .filter(is_version)
+                .take(KEPT_UPLOADS)
+                .any(|it| it.key == entry.key)
+    }
+
     fn sweep_entry(&self, entry: Entry, is_excess: bool, now: SystemTime) -> io::Result<()> {
         if entry.phase.is_swapping() {
             return self.trash().claim(entry).map_or(Ok(()), |mut claim| self.swap(&mut claim).map(drop));
@@ -45,7 +62,11 @@ impl VolumeStore {
         let slot = self.trash().slot_path(&entry);
         let lacks_space = slot.as_ref().is_some_and(|slot| has_spare_space(slot).is_ok_and(|has| !has));
         let is_due = match slot {
-            Some(_) => entry.phase != Phase::Kept || entry.remaining(now).is_zero() || lacks_space,
+            Some(_) => {
+                entry.phase != Phase::Kept
+                    || entry.remaining(now).is_zero() && !self.is_previous_upload(&entry)
+                    || lacks_space
+            }
             None => {
                 entry.since + MISSING_SLOT_GRACE < now && entry.remaining(now - MISSING_SLOT_GRACE).is_zero()
             }

@@ -130,7 +130,8 @@ impl Command for DeployStack {
         }
         let files = trial.with_kept_files(files);
         let client_formats = trial.client_formats(&services, client_format);
-        let project = trial.with_kept_paths(client.project, keep_removed);
+        let mut project = trial.with_kept_paths(client.project, keep_removed);
+        project.deliveries = trial.record_uploads(project.deliveries);
         let shared =
             data_rule::project_paths::shared_directory_warnings(&trial.store, &trial.stack, &project);
         trial.warnings.extend(shared.into_iter().filter(|_| trial.admission.caller.scope().is_none()));

@@ -53,17 +53,21 @@ impl Command for SetVolumeHostPath {
 pub struct SetFallbackFiles {
     pub volume: String,
     pub files: BTreeMap<String, FallbackFile>,
+    /// Ignores `files`, and sets [`FallbackFiles::is_pinned`].
+    pub pin: bool,
 }
 
 impl Command for SetFallbackFiles {
     type Response = VolumeView;
 
     fn admit(self, admission: &mut Admission<'_>) -> Result<AdmissionDecision, ApiError> {
-        let Self { volume: name, files } = self;
+        let Self { volume: name, files, pin } = self;
         let volume = lookup::volume(admission.store, &name)?;
         admission.check_not_removed(volume)?;
         let subject = CommandSubject::Volume(name.clone());
-        if volume.fallback_files.as_ref().map_or(files.is_empty(), |stored| stored.files == files) {
+        let stored = volume.fallback_files.as_ref();
+        let files = if pin { stored.map(|it| it.files.clone()).unwrap_or_default() } else { files };
+        if stored.map_or(files.is_empty(), |stored| stored.files == files && stored.is_pinned == pin) {
             return Ok(AdmissionDecision::AlreadyDone(subject));
         }
         let lacks_path = volume.current_host_path().is_none() && !files.is_empty();
@@ -81,7 +85,7 @@ impl Command for SetFallbackFiles {
             return Err(ApiError::TooLarge { subject, size, limit: MAX_FALLBACK_BYTES });
         }
         let claims = admission.claim_mounting_services(&[name.clone()].into());
-        let actions = vec![Action::SetFallbackFiles { volume: name, files }];
+        let actions = vec![Action::SetFallbackFiles { volume: name, files, is_pinned: pin }];
         Ok(AdmissionDecision::Propose(AdmittedCommand { actions, claims, subject }))
     }
 }

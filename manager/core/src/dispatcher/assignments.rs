@@ -163,6 +163,8 @@ impl Assignments {
         // A sidecar has the addresses of its primary task.
         let address_owner = task.network_of.and_then(|primary| store.task(primary)).unwrap_or(task);
         let required_ports = required_ports(store, service, task);
+        let file_rollbacks = file_rollbacks(store, service, &spec);
+        let last_rollback = file_rollbacks.values().map(|it| it.rollback).max().unwrap_or(0);
         Some(Assignment {
             task: task.id,
             service: service.id,
@@ -194,7 +196,8 @@ impl Assignments {
             is_wake: service
                 .sleep_state
                 .is_some_and(|it| service.updated_at < it.since && it.since <= task.created_at),
-            settings_version: if service.spec.is_standalone() { service.version } else { 0 },
+            settings_version: if service.spec.is_standalone() { service.version } else { last_rollback },
+            file_rollbacks,
         })
     }
 }
@@ -241,6 +244,19 @@ fn volume_epochs(store: &Store, spec: &TaskSpec) -> impl Iterator<Item = (String
     let volumes = spec.container.volumes().filter_map(|name| store.volume(name));
     let single = volumes.filter(|volume| volume.scope == swarm_model::VolumeScope::Single);
     single.map(|volume| (volume.name.clone(), volume.owner.epoch))
+}
+
+fn file_rollbacks(
+    store: &Store,
+    service: &Service,
+    spec: &TaskSpec,
+) -> BTreeMap<String, swarm_model::Delivery> {
+    let order = |name: &str| {
+        let volume =
+            store.volume(name).filter(|it| it.host_path.is_none() && !service.spec.is_standalone())?;
+        Some((name.to_owned(), volume.file_rollback.filter(|_| store.is_only_read(volume))?))
+    };
+    spec.container.volumes().filter_map(order).collect()
 }
 
 fn volume_sources(store: &Store, spec: &TaskSpec, node: NodeId) -> BTreeMap<String, swarm_model::HostSource> {

@@ -100,6 +100,7 @@ impl ImagePulls {
             keeps_files: false,
             can_sleep: false,
             is_wake: false,
+            file_rollbacks: BTreeMap::new(),
             settings_version: 0,
         })
     }

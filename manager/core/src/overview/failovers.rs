@@ -135,3 +135,22 @@ pub(super) fn dns_problem(view: &LeaderView<'_>, now: Timestamp) -> Option<Probl
         Problem::new("dns records".to_owned(), cluster_subject(view), "DNS is not updated", now, cause);
     Some(Problem { is_warning: true, remedies: vec![remedy], ..problem })
 }
+
+pub(super) fn pinned_file_notices(view: &LeaderView<'_>, now: Timestamp) -> Vec<Problem> {
+    let notice = |volume: &Volume| {
+        view.store.services_mounting(&volume.name).next()?;
+        let path = &volume.current_host_path()?.path;
+        let cause = format!(
+            "a change to {path} was rolled back, so services use the earlier files until the next deployment"
+        );
+        let problem = Problem::new(
+            format!("pinned files {}", volume.name),
+            volume_subject(volume),
+            "edits are not in use",
+            now,
+            cause,
+        );
+        Some(Problem { is_warning: true, remedies: vec![Remedy::on_any_host("swarmctl up")], ..problem })
+    };
+    view.store.volumes().filter(|it| view.store.has_pinned_files(it)).filter_map(|it| notice(it)).collect()
+}

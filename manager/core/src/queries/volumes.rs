@@ -187,7 +187,9 @@ impl Query for PlanFallbackFiles {
         let store = input.store;
         let volume = lookup::volume(store, &self.volume)?;
         let Some(stored) = volume.current_fallback_files() else { return Ok(FallbackPlan::default()) };
-        let is_in_use = store.services_mounting(&volume.name).any(|it| store.has_failed_over(&it.spec));
+        let is_in_use = store
+            .services_mounting(&volume.name)
+            .any(|it| stored.is_pinned || store.has_failed_over(&it.spec));
         Ok(FallbackPlan { is_outdated: is_in_use && stored.files != self.files, had_files: true })
     }
 }

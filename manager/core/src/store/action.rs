@@ -397,6 +397,8 @@ pub(crate) enum Action {
     SetFallbackFiles {
         volume: String,
         files: std::collections::BTreeMap<String, swarm_model::FallbackFile>,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_pinned: bool,
     },
     SetWarmCopies {
         /// The group that the volume joins. Without copies, it leaves its group.

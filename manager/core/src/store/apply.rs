@@ -318,7 +318,9 @@ impl Store {
             Action::AbortMove { id, reason } => {
                 Ok(StoreChange::Volumes(self.abort_move(stamp.index, id, &reason)))
             }
-            Action::SetFallbackFiles { volume, files } => self.set_fallback_files(stamp, volume, files),
+            Action::SetFallbackFiles { volume, files, is_pinned } => {
+                self.set_fallback_files(stamp, volume, files, is_pinned)
+            }
             Action::SetVolumeHostPath { volume, directory } => {
                 self.set_volume_host_path(stamp, volume, directory)
             }

@@ -206,7 +206,7 @@ enums! {
         #[since(3, "volumes")] AbortMove { id, reason },
         #[since(14, "volumes backed by a host path")] SetVolumeHostPath { volume, directory },
         #[since(16, "transient mounts")] UpdateTransientMount { volume, labels, hold },
-        #[since(15, "fallback files")] SetFallbackFiles { volume, files },
+        #[since(15, "fallback files")] SetFallbackFiles { volume, files, #[since(16, "pinned fallback files")] is_pinned },
         #[since(7, "--warm-copy")] SetWarmCopies { volume, copies, #[since(16, "x-swarm.warm_copies")] group },
         #[since(7, "--warm-copy")] AddCopy { volume, node },
         #[since(7, "--warm-copy")] DropCopy { volume, node },
@@ -529,6 +529,7 @@ structs! {
         #[since(16, "")] emptied_at,
         #[since(14, "volumes backed by a host path")] host_path,
         #[since(15, "fallback files")] fallback_files,
+        #[since(16, "")] file_rollback,
         #[since(13, "cluster restore with warm (standby) volume copies")] owner_unverified,
         #[since(14, "the last mounts of volumes")] unmounts,
         #[since(14, "a volume with driver options")] driver_options,
@@ -540,7 +541,7 @@ structs! {
     RemovedBinds { service, sources, slot_nodes }
     Unmount { service, stack, mount, at, is_service_removed, slot_nodes }
     VolumeHostPath { node, path, is_file }
-    FallbackFiles { version, files }
+    FallbackFiles { version, files, #[since(16, "")] is_pinned }
     FallbackFile { content, uid, gid, mode }
     WarmCopy { id, dropped }
     WarmGroup { stack, max_lag }
@@ -624,7 +625,9 @@ structs! {
         #[since(15, "")] client_formats,
         #[since(15, "")] project
     }
-    ProjectRecord { paths, files, is_from_ci }
+    ProjectRecord { paths, files, is_from_ci, #[since(16, "")] deliveries }
+    Delivery { before, after, rollback }
+    FullUpload { newest_micros, bytes, digest }
     PathRecord { storage, real_path }
     StackChange { action, kind, name, fields, tasks }
     FieldChange { field, before, after }

@@ -112,7 +112,7 @@ impl ServiceDraft {
         Ok(())
     }
 
-    pub fn finish(mut self, node: &Node) -> Result<StackService, Error> {
+    pub fn finish(&mut self, node: &Node) -> Result<(), Error> {
         let names = std::mem::take(&mut self.network_aliases);
         for aliases in self.container().networks.values_mut() {
             aliases.extend(names.iter().cloned());
@@ -121,7 +121,7 @@ impl ServiceDraft {
         if !has_image && self.service.build.is_none() {
             return Err(node.error("has no image").advice("add `image: NAME`"));
         }
-        Ok(self.service)
+        Ok(())
     }
 
     /// Adds a secret or config, which `node` refers to by its Compose name.

@@ -103,7 +103,7 @@ pub fn add_mounts(
     uploaded
 }
 
-fn record_project_path(
+pub fn record_project_path(
     stack: &mut Stack,
     project: &Project,
     service: &str,
@@ -117,6 +117,7 @@ fn record_project_path(
         position: mount.position.clone(),
         dedicated_volume: object_name(&project.project_name, &entry.path),
         volume: stored.map(|path| object_name(&project.project_name, path)),
+        root: display_path(stored.unwrap_or(&entry.path)),
         is_written: entry.is_written,
         mounts: Vec::new(),
     });

@@ -30,9 +30,9 @@ pub struct EnclosingVolume {
 }
 
 #[derive(Default)]
-struct PathUsage {
-    path: String,
-    is_written: bool,
+pub struct PathUsage {
+    pub path: String,
+    pub is_written: bool,
     /// A global service mounts the path, so each node may have its own volume.
     has_global_service: bool,
 }
@@ -158,7 +158,7 @@ impl MountedPath {
 }
 
 /// Collects how each project path is mounted. Inactive profiles count too, so the result is stable.
-fn path_usages(project: &Project) -> BTreeMap<String, PathUsage> {
+pub fn path_usages(project: &Project) -> BTreeMap<String, PathUsage> {
     let mut uses: BTreeMap<String, PathUsage> = BTreeMap::new();
     for (_, service) in project.entries("services").chain(&project.disabled_services) {
         let is_global =

@@ -9,13 +9,13 @@ use crate::cli::{ComposeBuildArgs, ComposePushArgs, ImageCommand, ProjectArgs};
 use crate::client::Client;
 use crate::commands::{for_each_name, image};
 use crate::deploy::images::{self, BuildPurpose};
-use crate::deploy::{local_files, preview, project, secret_commands, seed_volumes};
+use crate::deploy::{preview, project, project_paths, secret_commands, seed_volumes};
 use crate::failure::Result;
 
 pub async fn build(client: &Client, project: &ProjectArgs, args: &ComposeBuildArgs) -> Result<()> {
     let mut project = project::open_selected(project, &args.services)?;
     secret_commands::run(&mut project, &args.secrets).await?;
-    let mut stack = local_files::to_stack(&project, &seed_volumes::list_volumes(client).await?)
+    let mut stack = project_paths::to_stack(&project, &seed_volumes::list_volumes(client).await?)
         .map_err(project::to_failure)?;
     let named = if args.with_dependencies { &[][..] } else { &args.services };
     stack.services.retain(|name, _| named.is_empty() || named.contains(name));

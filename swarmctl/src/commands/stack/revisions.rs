@@ -58,6 +58,6 @@ pub async fn roll_back(
             .for_each(|line| eprintln!("{line}"));
     }
     let until = FollowUntil::MonitoringDone;
-    let rollout = Rollout { changes: &response.changes, supersedes_previous: false, until };
+    let rollout = Rollout { changes: &response.changes, undelivered: &[], supersedes_previous: false, until };
     progress::follow(client, stack, &[], &rollout, started, wait).await.map(|()| ExitCode::SUCCESS)
 }

@@ -229,6 +229,7 @@ impl<'a> Verifier<'a> {
             .filter(|it| !it.services.is_empty())
             .ok_or_else(|| Failure::failed("none of its services can run in a copy"))?;
         let rollout = Rollout {
+            undelivered: &[],
             changes: &deployed.changes,
             supersedes_previous: true,
             until: FollowUntil::MonitoringDone,

@@ -1,17 +1,13 @@
 //! Collects the facts for the rule for CI jobs, whose checkout may be deleted after the command, and explains the result.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 
 use swarm_compose::cluster::{ProjectPath, Stack};
-use swarm_compose::{Project, RunSource};
 use swarm_model::{PathStorage, SystemFields};
 use swarm_proto::v1;
 
 use super::choice::{CheckoutDirectory, CheckoutUse, checkout_use, overlaps};
-use super::lost_data::is_placeholder;
-use super::placement::ClusterSnapshot;
-use crate::cli::TransientServices;
+use super::facts::Facts;
 use crate::client::Client;
 use crate::deploy::local_files::transient_directory;
 use crate::deploy::seed_volumes::Volumes;
@@ -49,16 +45,13 @@ pub struct Checkout {
 }
 
 impl Checkout {
-    pub fn new(
-        project: &Project,
-        draft: &Stack,
-        (cluster, volumes): (&ClusterSnapshot, &Volumes),
-        transient: &TransientServices,
-    ) -> Self {
+    pub fn new(facts: &Facts) -> Self {
+        let Facts { outline: draft, cluster, volumes, transient, .. } = facts;
         let paths = || draft.project_paths.iter();
         // A service that still runs on the checkout of an earlier job has outlived that job.
         let has_outlived = |source: &str, volume: &v1::Volume| {
-            transient_directory(volume).is_some_and(|old| old.path != source && !is_placeholder(&old.path))
+            transient_directory(volume).is_some()
+                && facts.mounted.get(source).is_some_and(|it| it.has_files_elsewhere)
                 && volume.services.iter().any(|it| cluster.is_started(it))
         };
         let lasting = paths().filter(|(source, path)| {
@@ -66,22 +59,16 @@ impl Checkout {
                 || volumes.get(&path.dedicated_volume).is_some_and(|it| has_outlived(source, it))
         });
         let lasting: BTreeSet<String> = lasting.map(|(source, _)| source.clone()).collect();
-        let is_of_run = |path: &String| {
-            project
-                .run_mounts
-                .iter()
-                .any(|it| matches!(&it.source, RunSource::ClientPath(own) if own == path))
-        };
         let is_stored = |path: &ProjectPath| {
             path.volume.as_ref().and_then(|name| volumes.get(name)).is_some_and(|it| it.directory.is_none())
         };
         let directories: Vec<_> = paths()
-            .filter(|(source, _)| Path::new(source).metadata().map_or(true, |it| it.is_dir()))
+            .filter(|(source, _)| !facts.local[*source].is_file)
             .filter(|(source, _)| !draft.stated_storage.contains_key(*source))
             .map(|(source, path)| {
                 let is_lasting = lasting.contains(source) || is_stored(path);
                 // `run -v` asks for the real path, so such a mount is never the reason for a copy.
-                let is_written = path.is_written && !(is_lasting && is_of_run(source));
+                let is_written = path.is_written && !(is_lasting && facts.run_paths.contains(source));
                 CheckoutDirectory { path: source, is_written, is_lasting }
             })
             .collect();
@@ -105,7 +92,7 @@ impl Checkout {
             let is_copied = !is_here
                 || self.has(source, CheckoutUse::Copy)
                 || draft.stated_storage.get(source) == Some(&PathStorage::Volume);
-            is_copied && shares_files(draft, path, volume)
+            is_copied && shares_files(path, volume)
         })
     }
 
@@ -137,9 +124,8 @@ impl Checkout {
 }
 
 /// Whether a copy of `path`, which may be part of a copy of its parent, overlaps the project path of `volume`.
-pub fn shares_files(draft: &Stack, path: &ProjectPath, volume: &v1::Volume) -> bool {
-    let root = path.volume.as_ref().and_then(|name| draft.volumes.get(name)?.labels.project_path());
-    volume.labels.project_path().is_some_and(|it| overlaps(it, root.unwrap_or(&path.display_path)))
+pub fn shares_files(path: &ProjectPath, volume: &v1::Volume) -> bool {
+    volume.labels.project_path().is_some_and(|it| overlaps(it, &path.root))
 }
 
 pub fn transient_mounts(stack: &str, volumes: &Volumes) -> Vec<v1::Volume> {

@@ -22,7 +22,9 @@ pub struct DirectPath {
     volume: String,
     source: String,
     /// Whether a service can write to the path, to a path inside it, or to a directory around it.
-    may_change: bool,
+    pub(super) may_change: bool,
+    /// The path is uploaded instead, and a rollback returns to the stored files.
+    pub(super) is_pinned: bool,
     /// Whether the volume already has a host path on this node, so that it can take the files before the deployment.
     pub is_deployed: bool,
 }
@@ -31,7 +33,13 @@ impl DirectPath {
     pub fn new(stack: &Stack, source: &str, volume: &str, is_deployed: bool) -> Self {
         let mut written = stack.project_paths.iter().filter(|(_, path)| path.is_written);
         let may_change = written.any(|(other, _)| overlaps(source, other));
-        Self { volume: volume.to_owned(), source: source.to_owned(), may_change, is_deployed }
+        Self {
+            volume: volume.to_owned(),
+            source: source.to_owned(),
+            may_change,
+            is_pinned: false,
+            is_deployed,
+        }
     }
 
     /// Reads the files that a deployment from a laptop would upload. Returns none for a path that is data.
@@ -114,7 +122,17 @@ pub async fn store_files(client: &Client, paths: &[DirectPath]) {
         return;
     }
     for path in paths {
-        if let Err(reason) = path.store(client).await {
+        if path.is_pinned {
+            if let Err(failure) =
+                path.send(client, v1::SetFallbackFilesRequest { pin: true, ..Default::default() }).await
+            {
+                eprintln!(
+                    "warning: a rollback will not restore the earlier {}: {}",
+                    path.source,
+                    failure.to_one_line()
+                );
+            }
+        } else if let Err(reason) = path.store(client).await {
             // Removes the copy, so that no service starts with outdated files. The first error is the one to report.
             let _ = path.send(client, v1::SetFallbackFilesRequest::default()).await;
             eprintln!(

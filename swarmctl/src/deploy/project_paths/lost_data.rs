@@ -2,14 +2,13 @@
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 use std::{fs, io};
 
 use swarm_compose::cluster::ProjectPath;
 use swarm_model::SystemFields;
 use swarm_proto::v1;
 
-use crate::client::Client;
 use crate::deploy::directory_stats::{DirectoryStats, content_digest};
 use crate::deploy::seed_volumes;
 use crate::failure::{Failure, Result};
@@ -21,7 +20,7 @@ pub fn mount_point(path: &Path) -> Option<PathBuf> {
     real.ancestors().take_while(|ancestor| device(ancestor) == device(&real)).last().map(Path::to_owned)
 }
 
-/// Checks a missing directory that backs `volume`.
+/// Checks a missing directory that backs `volume`, and returns a warning.
 ///
 /// Deleting the directory while nothing runs is allowed, because Compose users reset their data that way.
 pub fn check_missing_directory(
@@ -29,7 +28,7 @@ pub fn check_missing_directory(
     path: &ProjectPath,
     volume: &v1::Volume,
     is_running: bool,
-) -> Result<()> {
+) -> Result<String> {
     let is_unmounted = |disk: &&String| {
         let nearest = Path::new(source).ancestors().find_map(|path| fs::canonicalize(path).ok());
         nearest.is_some_and(|it| it.starts_with(disk))
@@ -43,47 +42,16 @@ pub fn check_missing_directory(
             ("it was moved or deleted while a running service used it".to_owned(), "move it back")
         }
         None => {
-            eprintln!(
-                "warning: {} no longer exists, so the services start with an empty directory there",
+            return Ok(format!(
+                "{} no longer exists, so the services start with an empty directory there",
                 path.display_path
-            );
-            return Ok(());
+            ));
         }
     };
     let quoted = shlex::try_quote(source).unwrap_or_default();
     Err(Failure::failed(format!("cannot deploy: the data directory {source} is missing")).cause(cause).hint(
         format!("{fix}; to start with an empty directory: mkdir -p {quoted} && swarmctl up --force-recreate"),
     ))
-}
-
-/// Whether a read-only directory was recreated, e.g. by a build, after a running task had mounted it. A writable
-/// directory gets only a warning, because the task may still have its data.
-pub async fn needs_remount(
-    client: &Client,
-    source: &str,
-    path: &ProjectPath,
-    volume: Option<&v1::Volume>,
-) -> Result<bool> {
-    let time = |micros| SystemTime::UNIX_EPOCH + Duration::from_micros(micros);
-    let created = fs::metadata(source).ok().filter(fs::Metadata::is_dir).and_then(|it| it.created().ok());
-    let Some(volume) = volume.filter(|it| created > Some(time(it.directory_since))) else { return Ok(false) };
-    let is_older = |it: &v1::TaskStatus| it.state() == v1::TaskState::Running && Some(time(it.at)) < created;
-    for service in client.list_services().await? {
-        let Some(name) = service.spec.as_ref().map(|it| &it.name).filter(|it| volume.services.contains(it))
-        else {
-            continue;
-        };
-        let tasks = client.tasks_of(&service.id).await?;
-        if tasks.iter().any(|it| it.node_id == volume.owner_id && it.status.as_ref().is_some_and(is_older)) {
-            if !path.is_written {
-                return Ok(true);
-            }
-            eprintln!(
-                "warning: {source} was replaced after {name} started; to use it: swarmctl restart {name}"
-            );
-        }
-    }
-    Ok(false)
 }
 
 /// Whether the path is missing, or is a directory that contains only placeholder files such as `.gitkeep`.
@@ -94,14 +62,14 @@ pub fn is_placeholder(path: &str) -> bool {
         .map_or_else(|error| error.kind() == io::ErrorKind::NotFound, |mut entries| entries.all(is_marker))
 }
 
-/// Warns if a transient mount leaves files in the `old` directory. That is no error, as each job has its own checkout.
-pub fn warn_of_new_checkout(source: &str, path: &ProjectPath, old: &str) {
-    if source != old && path.is_written && !is_placeholder(old) {
-        eprintln!(
-            "warning: {} is now mounted from this checkout; the files that containers wrote to {old} stay there",
+/// A transient mount may leave files in the `old` directory. That is no error, as each job has its own checkout.
+pub fn new_checkout_warning(source: &str, path: &ProjectPath, old: &str) -> Option<String> {
+    (source != old && path.is_written && !is_placeholder(old)).then(|| {
+        format!(
+            "{} is now mounted from this checkout; the files that containers wrote to {old} stay there",
             path.display_path
-        );
-    }
+        )
+    })
 }
 
 /// Fails if the project is deployed from a new directory while the path's data is still in the `old` one, which
@@ -111,7 +79,7 @@ pub fn check_path_change(
     path: &ProjectPath,
     (old, since): (&str, SystemTime),
     is_forced: bool,
-) -> Result<()> {
+) -> Result<Option<String>> {
     let identity = |path: &str| fs::metadata(path).map(|found| (found.dev(), found.ino()));
     let holds_data = match identity(old) {
         Ok(found) if identity(source).is_ok_and(|new| new == found) => false,
@@ -119,7 +87,7 @@ pub fn check_path_change(
         Err(error) => error.kind() != io::ErrorKind::NotFound,
     };
     if source == old {
-        return Ok(());
+        return Ok(None);
     }
     // A text file or a tracked directory is data only if it has changed while it was mounted.
     let has_writes = || {
@@ -138,8 +106,7 @@ pub fn check_path_change(
                 path.display_path
             )));
     }
-    eprintln!("warning: {} is now mounted from {source} instead of {old}", path.display_path);
-    Ok(())
+    Ok(Some(format!("{} is now mounted from {source} instead of {old}", path.display_path)))
 }
 
 #[cfg(test)]
@@ -152,6 +119,7 @@ mod tests {
             position: swarm_compose::SourcePosition { file: "compose.yaml".into(), line: 1, column: 1 },
             dedicated_volume: "app.data".to_owned(),
             volume: Some("app.data".to_owned()),
+            root: "./data".to_owned(),
             is_written: true,
             mounts: Vec::new(),
         }

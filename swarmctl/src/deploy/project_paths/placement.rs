@@ -18,7 +18,7 @@ use crate::local_node;
 pub struct ClusterSnapshot {
     /// Whether volumes may use host paths: the caller is an admin on Linux, and the cluster's version supports them.
     pub allows_host_paths: bool,
-    has_fallback_files: bool,
+    pub format: u32,
     nodes: Vec<v1::Node>,
     /// The deployed services of the stack, by full name.
     deployed_services: BTreeMap<String, ServiceSpec>,
@@ -37,7 +37,7 @@ impl ClusterSnapshot {
             async { client.operators().list(v1::ListOperatorsRequest {}).await },
         );
         let (settings, mut cluster) = (settings?.into_inner(), Self::default());
-        cluster.has_fallback_files = settings.state_format >= Some(swarm_model::FallbackFiles::FORMAT);
+        cluster.format = settings.state_format.unwrap_or(0);
         cluster.nodes = nodes?.into_inner().nodes;
         match operators {
             Err(status) if status.code() == tonic::Code::PermissionDenied => {}
@@ -79,7 +79,7 @@ impl ClusterSnapshot {
 
     /// Whether the services that only read the node's host paths run on other nodes now.
     pub fn uses_fallback_files(&self, node: &v1::Node) -> bool {
-        self.has_fallback_files && is_inactive(node)
+        self.format >= swarm_model::FallbackFiles::FORMAT && is_inactive(node)
     }
 
     pub fn hostname(&self, id: &str) -> &str {
@@ -89,8 +89,11 @@ impl ClusterSnapshot {
 
     /// Sorts the nodes by how well they suit the stack. The order matters only if several nodes see the same files.
     pub fn nodes_by_preference(&self, stack: &Stack, volumes: &Volumes) -> Vec<&v1::Node> {
-        let volume_names =
-            || stack.volumes.keys().chain(stack.project_paths.values().map(|it| &it.dedicated_volume));
+        let volume_names = || {
+            stack.volumes.keys().chain(
+                stack.project_paths.values().flat_map(|it| it.volume.iter().chain([&it.dedicated_volume])),
+            )
+        };
         let mut nodes: Vec<&v1::Node> = self.nodes.iter().collect();
         nodes.sort_by_cached_key(|node| {
             let on_node = || {
@@ -151,7 +154,7 @@ impl ClusterSnapshot {
         // If a service cannot run on this node, neither can the services that must share a node with it.
         let mut next = 0;
         while let Some((spec, reason)) = excluded.get(next).cloned() {
-            for other in specs.iter().filter(|other| must_share_node(spec, other)) {
+            for other in specs.iter().filter(|other| must_share_node(stack, spec, other)) {
                 if excluded.iter().all(|(known, _)| known.name != other.name) {
                     excluded.push((other, reason.clone()));
                 }
@@ -166,10 +169,11 @@ impl ClusterSnapshot {
                 let exclusion = excluded.iter().find(|(spec, _)| spec.name == member.spec.name);
                 let preference = || {
                     self.upload_reason(&member.spec, path)
-                        .filter(|_| is_free && member.spec.task.container.volumes().next().is_none())
+                        .filter(|_| is_free && volumes_of(stack, &member.spec).is_empty())
                 };
                 // A service that runs with the path's fallback files keeps the mount, and returns with the node.
-                let fails_over = is_mounted && self.has_fallback_files && member.spec.on_node_loss.is_none();
+                let fails_over =
+                    is_mounted && self.uses_fallback_files(node) && member.spec.on_node_loss.is_none();
                 let inactive =
                     (is_inactive(node) && !fails_over).then(|| "this node is drained or paused".to_owned());
                 inactive.or_else(|| exclusion.map(|(_, reason)| reason.clone())).or_else(preference)
@@ -187,12 +191,12 @@ impl ClusterSnapshot {
         volumes: &Volumes,
         node: &v1::Node,
     ) -> Option<String> {
-        let name = &spec.name;
+        let (name, own) = (&spec.name, volumes_of(stack, spec));
         let mounted = || {
             let is_mounted = |it: &&v1::Volume| {
                 it.services.contains(name)
                     || it.labels.anonymous_owner() == Some(name)
-                    || spec.task.container.volumes().any(|volume_names| volume_names == it.name)
+                    || own.contains(it.name.as_str())
             };
             volumes.values().filter(is_mounted)
         };
@@ -239,9 +243,26 @@ impl ClusterSnapshot {
     }
 }
 
-fn must_share_node(one: &ServiceSpec, other: &ServiceSpec) -> bool {
+/// Returns the volumes of a service in an outline, including those that its project paths would get from a laptop.
+fn volumes_of<'a>(stack: &'a Stack, spec: &'a ServiceSpec) -> BTreeSet<&'a str> {
+    let mut volumes: BTreeSet<&str> = spec.task.container.volumes().collect();
+    let is_own =
+        |path: &ProjectPath| path.mounts.iter().any(|(it, _)| stack.services[it].spec.name == spec.name);
+    for (source, path) in stack.project_paths.iter().filter(|(_, it)| is_own(it)) {
+        // An uploaded directory brings the volumes inside it.
+        let has_inner = path.volume.is_none() && !spec.mode.is_global();
+        let parts = stack
+            .project_paths
+            .iter()
+            .filter(|(it, _)| *it == source || has_inner && Path::new(it).starts_with(source));
+        volumes.extend(parts.filter_map(|(_, it)| it.volume.as_deref()));
+    }
+    volumes
+}
+
+fn must_share_node(stack: &Stack, one: &ServiceSpec, other: &ServiceSpec) -> bool {
     let group = &one.task.placement.group;
-    one.task.container.volumes().any(|name| other.task.container.volumes().any(|it| it == name))
+    !volumes_of(stack, one).is_disjoint(&volumes_of(stack, other))
         || one.primary_service() == Some(&other.name)
         || other.primary_service() == Some(&one.name)
         || group.is_some() && *group == other.task.placement.group

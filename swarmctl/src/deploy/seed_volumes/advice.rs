@@ -73,11 +73,11 @@ impl VolumeAdvice<'_> {
         );
     }
 
-    pub fn warn_not_copied(&self, reason: &str) {
-        self.warn(&format!(
+    pub fn not_copied(&self, reason: &str) -> String {
+        format!(
             "local changes in {} are not copied: {reason}. Copy single files with `swarmctl cp`",
             self.path()
-        ));
+        )
     }
 
     /// Returns the error for edits that cannot be copied.

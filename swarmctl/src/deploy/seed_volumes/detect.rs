@@ -58,7 +58,7 @@ pub async fn find_local_changes(
                 };
                 found.extend(source.check(record).await?);
             }
-            Err(error) => advice.warn_not_copied(&error.to_string()),
+            Err(error) => workspace.warn_undelivered(advice, &advice.not_copied(&error.to_string())),
         }
     }
     super::refill::record_filled(client, stack, volumes, &mut found).await?;
@@ -117,7 +117,10 @@ impl SyncedPath<'_> {
         };
         let is_emptied = self.is_emptied(&local, &record);
         if is_emptied {
-            self.advice.warn(&format!("{} was emptied or deleted locally", self.advice.path()));
+            self.workspace.warn_undelivered(
+                self.advice,
+                &format!("{} was emptied or deleted locally", self.advice.path()),
+            );
         }
         let is_rewritten = self.scan.is_same_workspace() && !self.scan.rewritten_files.is_empty();
         match record.uploaded_hashes.clone() {
@@ -143,7 +146,9 @@ impl SyncedPath<'_> {
         record: &UploadRecord,
         small: Option<&Snapshot>,
     ) -> Result<Option<CopyMethod>> {
-        let mut last = record.stamp.full_upload;
+        // After a rollback, only the node knows whether it has restored the earlier files, so they are sent in any case.
+        let rollback = self.volume.file_rollback.filter(|it| it.rollback > record.written_micros);
+        let mut last = rollback.and_then(|it| it.after?.try_into().ok()).or(record.stamp.full_upload);
         // The volume starts empty after the loss of its node, but keeps its record.
         let is_wiped = last.is_some_and(|it| it.bytes > 0)
             && !self.volume.owner_id.is_empty()
@@ -153,7 +158,7 @@ impl SyncedPath<'_> {
             last.bytes = 0;
         }
         let is_changed = match (last, small.zip(record.uploaded_hashes.as_ref())) {
-            _ if is_wiped => true,
+            _ if is_wiped || rollback.is_some() => true,
             _ if self.scan.is_untouched() => false,
             (Some(last), _) => {
                 Snapshot::digest(self.path(), &self.desired.missing_directories)? != last.digest
@@ -170,7 +175,11 @@ impl SyncedPath<'_> {
                 "a deployed service can write to the volume, or each node has its own",
             ));
         }
-        let mirror = Mirror::plan(self.client, (self.volume, self.desired), last, &mounts).await?;
+        let plan = |last| Mirror::plan(self.client, (self.volume, self.desired), last, &mounts);
+        let mirror = match plan(last).await {
+            Err(_) if rollback.is_some() => plan(record.stamp.full_upload).await?,
+            mirror => mirror?,
+        };
         Ok(Some(CopyMethod::Mirror(Box::new(mirror))))
     }
 
@@ -195,7 +204,7 @@ impl SyncedPath<'_> {
         }
         let edits = self.check_restore(record, "a data file is uploaded only once").await?;
         let state = if is_same == Some(false) || self.scan.is_same_workspace() { "has" } else { "may have" };
-        self.advice.warn(&format!(
+        self.workspace.warn_undelivered(self.advice, &format!(
             "{} {state} changed since it was uploaded, and is not copied again. If services only read the file, add \
              :ro to the mount",
             self.advice.path()
@@ -209,7 +218,7 @@ impl SyncedPath<'_> {
             return Ok(None);
         }
         let edits = self.check_restore(record, reason).await?;
-        self.advice.warn_not_copied(reason);
+        self.workspace.warn_undelivered(self.advice, &self.advice.not_copied(reason));
         Ok(edits)
     }
 
@@ -360,7 +369,7 @@ impl SyncedPath<'_> {
             )
         };
         if !files.is_empty() && !self.workspace.merge_local_files {
-            self.advice.warn(&format!("{change}: {}", format_paths(&files)));
+            self.workspace.warn_undelivered(self.advice, &format!("{change}: {}", format_paths(&files)));
         }
     }
 

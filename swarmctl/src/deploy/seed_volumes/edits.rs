@@ -69,7 +69,8 @@ impl PendingEdits {
             .then(|| format!("  ~ volume {name}   copy from {directory}: {}", format_paths(&self.files)))
     }
 
-    pub async fn apply(self, client: &Client) -> Result<()> {
+    pub async fn apply(self, client: &Client) -> Result<Option<(String, v1::Delivery)>> {
+        let mut delivery = None;
         let Self { volume, directory, files, method, mut record } = self;
         let pack = |files: &[(PathBuf, PathBuf)]| {
             pack(Path::new(&directory), files).map_err(|error| read_failure(&directory, &error))
@@ -80,7 +81,7 @@ impl PendingEdits {
                     copy::unpack_in_task(client, &task, target, pack(&files)?).await?;
                 }
             }
-            CopyMethod::Mirror(mirror) => mirror.upload(client, directory, &mut record).await?,
+            CopyMethod::Mirror(mirror) => delivery = mirror.upload(client, directory, &mut record).await?,
             CopyMethod::Import(_) if files.is_empty() => {}
             CopyMethod::Import(mut export) => {
                 let edits = pack(&files.into_iter().map(|file| (file.clone(), file)).collect::<Vec<_>>())?;
@@ -93,7 +94,8 @@ impl PendingEdits {
                     .await?;
             }
         }
-        record.save(client, &volume).await
+        record.save(client, &volume).await?;
+        Ok(delivery.map(|it| (volume.name, (&it).into())))
     }
 }
 
@@ -116,10 +118,16 @@ fn pack(directory: &Path, files: &[(PathBuf, PathBuf)]) -> io::Result<Vec<u8>> {
     archive.into_inner()
 }
 
-pub async fn copy_edits(client: &Client, edits: Vec<PendingEdits>, quiet: bool) -> Result<()> {
+/// Returns the uploads that a rollback can undo, by volume name.
+pub async fn copy_edits(
+    client: &Client,
+    edits: Vec<PendingEdits>,
+    quiet: bool,
+) -> Result<BTreeMap<String, v1::Delivery>> {
+    let mut deliveries = BTreeMap::new();
     for edits in edits {
         edits.summary().filter(|_| !quiet).into_iter().for_each(|line| eprintln!("{line}"));
-        edits.apply(client).await?;
+        deliveries.extend(edits.apply(client).await?);
     }
-    Ok(())
+    Ok(deliveries)
 }

@@ -6,13 +6,13 @@ use std::io;
 use std::path::Path;
 
 use swarm_compose::cluster;
+use swarm_model::{Delivery, FullUpload};
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 
 use super::archive::{UploadProgress, pack};
 use super::record::UploadRecord;
 use super::snapshot::Snapshot;
-use super::stamp::FullUpload;
 use super::volume_mounts::VolumeMount;
 use crate::client::Client;
 use crate::deploy::directory_stats::DirectoryStats;
@@ -39,6 +39,9 @@ pub fn describe(path: &Path, missing_directories: &BTreeSet<String>) -> io::Resu
 
 pub struct Mirror {
     request: v1::ImportVolume,
+    last: Option<FullUpload>,
+    /// The number of the rollback that this upload supersedes.
+    rollback: u64,
     missing_directories: BTreeSet<String>,
 }
 
@@ -62,6 +65,7 @@ impl Mirror {
                 .map_or(first.taken_at.as_micros().try_into().unwrap_or(0), |it| it.newest_micros),
             uploaded_bytes: last.map(|it| it.bytes).or((!first.has_files).then_some(0)),
             mount_points: mounts.iter().flat_map(VolumeMount::mount_points).collect(),
+            delivery: None,
         };
         let request = v1::ImportVolume {
             name: volume.name.clone(),
@@ -72,13 +76,21 @@ impl Mirror {
         };
         copy::request(client, What::ImportVolume(v1::ImportVolume { dry_run: true, ..request.clone() }))
             .await?;
-        Ok(Self { request, missing_directories: desired.missing_directories.clone() })
+        let rollback = volume.file_rollback.map_or(0, |it| it.rollback);
+        Ok(Self { request, last, rollback, missing_directories: desired.missing_directories.clone() })
     }
 
-    pub async fn upload(self, client: &Client, directory: String, record: &mut UploadRecord) -> Result<()> {
-        let Self { request, missing_directories } = self;
+    pub async fn upload(
+        self,
+        client: &Client,
+        directory: String,
+        record: &mut UploadRecord,
+    ) -> Result<Option<Delivery>> {
+        let Self { mut request, last, rollback, missing_directories } = self;
         let full = describe(Path::new(&directory), &missing_directories)?;
         record.stamp.full_upload = Some(full);
+        let delivery = last.map(|before| Delivery { before, after: full, rollback });
+        request.mirror.get_or_insert_default().delivery = delivery.as_ref().map(Into::into);
         record.uploaded_hashes =
             Snapshot::from_directory(Path::new(&directory), &missing_directories)?.map(|it| it.hashes());
         let progress = UploadProgress {
@@ -90,6 +102,7 @@ impl Mirror {
         copy::import(client, request, move |out| {
             pack(Path::new(&directory), &missing_directories, out, progress)
         })
-        .await
+        .await?;
+        Ok(delivery.map(|it| Delivery { rollback: 0, ..it }))
     }
 }

@@ -9,6 +9,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use swarm_model::FullUpload;
+
 use super::snapshot::is_placeholder;
 use crate::deploy::directory_stats::{MAX_COMPARED_FILES, walk};
 
@@ -26,15 +28,6 @@ pub struct UploadStamp {
     pub taken_at: Duration,
     pub has_files: bool,
     pub full_upload: Option<FullUpload>,
-}
-
-/// A read-only directory as it was last uploaded in full.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FullUpload {
-    /// The latest modification time, in microseconds since the Unix epoch.
-    pub newest_micros: u64,
-    pub bytes: u64,
-    pub digest: u64,
 }
 
 impl UploadStamp {

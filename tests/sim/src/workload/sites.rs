@@ -308,7 +308,11 @@ impl<'a> Draw<'a> {
 
     pub fn set_fallback_files(&mut self) -> SetFallbackFiles {
         let file = FallbackFile { content: FileContent(self.text(8).into()), uid: 0, gid: 0, mode: 0o644 };
-        SetFallbackFiles { volume: self.name("spare"), files: [("index.html".to_owned(), file)].into() }
+        SetFallbackFiles {
+            volume: self.name("spare"),
+            files: [("index.html".to_owned(), file)].into(),
+            pin: self.rng.per_mille(300),
+        }
     }
 
     pub fn restore_volume(&mut self) -> Option<AccessVolume> {

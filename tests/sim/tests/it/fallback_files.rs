@@ -38,7 +38,9 @@ fn is_outdated(world: &mut TestWorld, files: BTreeMap<String, FallbackFile>) -> 
 
 fn store_files(world: &mut TestWorld, text: &'static str) {
     let files = files(text);
-    world.command(SetFallbackFiles { volume: VOLUME.to_owned(), files }).expect("the files are valid");
+    world
+        .command(SetFallbackFiles { volume: VOLUME.to_owned(), files, pin: false })
+        .expect("the files are valid");
 }
 
 /// Deploys the services with fallback files. Returns the world and the node of the host path.
@@ -222,5 +224,22 @@ fn only_a_different_copy_that_a_service_depends_on_is_outdated() {
         world.set_availability(home, Availability::Drain);
         let outdated = [files("v1"), files("v2"), [].into()].map(|files| is_outdated(&mut world, files));
         assert_eq!(outdated, [false, fails_over, fails_over]);
+    }
+}
+
+#[test]
+fn pinned_files_stay_in_use_after_every_outage_until_the_next_deployment() {
+    for (start, end) in OUTAGES {
+        let (mut world, home) = deployed(1, &[&reader("web")]);
+        start(&mut world);
+        world.wait_running_elsewhere("web", 1, home);
+        world.command(SetFallbackFiles { volume: VOLUME.to_owned(), files: [].into(), pin: true }).unwrap();
+        end(&mut world);
+        world.run_until("the task is back", |world| world.hosts("web") == [home].into());
+        assert_eq!(fallback_content(&mut world), Some(FileContent("v1".into())));
+        assert!(is_outdated(&mut world, files("bad")));
+        store_files(&mut world, "v1");
+        world.run_for(Duration::from_secs(1));
+        assert_eq!(fallback_content(&mut world), None);
     }
 }

@@ -7,6 +7,7 @@ mod canaries;
 mod data;
 mod data_rule;
 mod database_members;
+mod deliveries;
 mod dependencies;
 mod fallback_files;
 mod files;

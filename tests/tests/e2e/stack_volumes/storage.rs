@@ -109,10 +109,15 @@ fn a_read_only_directory_of_any_size_is_delivered_unless_its_volume_has_other_da
     assert_eq!(app.shell("db", "cd /site; echo *; cat index settings"), "index settings video\n2mounted");
     app.write("site/index", "2");
     app.run(0, "stack plan");
+    check_rollbacks(&app);
 
     fs::write(app.0.data(1).join("volumes/app.site/photo"), "only here").unwrap();
     app.write("site/index", "3");
-    app.run(0, "up").assert_exit(0, "photo was written to the volume");
+    let up = app.run(0, "up");
+    up.assert_exit(0, "photo was written to the volume");
+    up.assert_stderr("deployed without the local changes in ./site");
+    app.run(0, "stack rollback --to 2 app");
+    app.0.wait_output(1, "status", |it| it.code != 0 && it.stdout.contains("still has the files"));
     let site = app.0.directory().join("app/site");
     fs::remove_dir_all(&site).and_then(|()| fs::create_dir(&site)).unwrap();
     app.run(0, "up");
@@ -144,4 +149,21 @@ fn an_undo_after_a_new_start_elsewhere_restores_the_data_and_its_settings() {
     app.run(1, "volume undo --stack app").assert_error("may have more of the stack's data");
     app.0.restart(2);
     app.0.finish();
+}
+
+fn check_rollbacks(app: &Project) {
+    let read = || app.shell("db", "cd /site; echo *; cat index settings");
+    let (new, task) = (read(), app.0.running("app_db")[0].id.clone());
+    app.run(0, "stack rollback app");
+    assert_eq!(read(), "index old settings video\n1mounted");
+    app.run(0, "up");
+    assert_eq!((read(), &app.0.running("app_db")[0].id), (new.clone(), &task));
+
+    app.write("site/index", "bad");
+    app.write("bad.yaml", "services: {db: {command: [/missing]}}");
+    run_with(app, "up -f compose.yaml -f bad.yaml --monitor --project-files upload", &[])
+        .assert_stderr("was rolled back");
+    assert_eq!(read(), new);
+    app.run(0, "up");
+    assert_eq!(app.shell("db", "cat /site/index"), "bad");
 }

@@ -144,6 +144,7 @@ impl DeploymentBuilder<'_, '_> {
         self.protect_volumes(&mut volumes, &mut services)?;
         let files = self.restore_files(&old.files, &services);
         self.restore_backups(&old.backups);
+        let deliveries = self.restore_deliveries(to, &mut services);
         // The restored specs already name their file versions, so no versions are passed.
         let services = self.deploy_services(services, &[])?;
         // A kept access rule may need a secret that the restored revision did not have.
@@ -155,7 +156,7 @@ impl DeploymentBuilder<'_, '_> {
             volumes,
             files,
             client_formats,
-            project: old.project.clone(),
+            project: swarm_model::ProjectRecord { deliveries, ..old.project.clone() },
             rollback_to: Some(to),
             ..self.new_revision()
         })

@@ -6,6 +6,7 @@
 //! store.
 
 mod backups;
+mod deliveries;
 mod earlier_releases;
 mod files;
 mod routes;
@@ -437,7 +438,7 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
             own.filter(|name| self.store.services_mounting(name).next().is_none()).collect();
         unused.into_iter().try_for_each(|volume| {
             self.add_action(
-                Action::SetFallbackFiles { volume, files: BTreeMap::new() },
+                Action::SetFallbackFiles { volume, files: BTreeMap::new(), is_pinned: false },
                 &CommandSubject::Nothing,
             )
         })

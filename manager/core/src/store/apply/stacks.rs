@@ -45,6 +45,9 @@ impl Store {
         if let Some(revision) = revision.as_ref().filter(|_| records_history) {
             changes
                 .extend(revision.files.iter().filter_map(|key| self.make_file_version_current(stamp, key)));
+            changes.extend(
+                revision.project.deliveries.iter().filter_map(|(name, it)| self.record_delivery(name, *it)),
+            );
         }
         let mut stack = self.stack(&name).map_or_else(
             || Stack {

@@ -116,11 +116,23 @@ impl Store {
         stamp: EntryStamp,
         name: String,
         files: BTreeMap<String, FallbackFile>,
+        is_pinned: bool,
     ) -> Result {
         let volume = self.tables.volumes.get_mut(&name).filter(|volume| !volume.removed);
-        let fallback = (!files.is_empty()).then_some(FallbackFiles { version: stamp.index, files });
+        let fallback =
+            (!files.is_empty()).then_some(FallbackFiles { version: stamp.index, files, is_pinned });
         Arc::make_mut(volume.ok_or(ApplyError::NotFound("volume"))?).fallback_files = fallback;
         Ok(StoreChange::Volumes(vec![name]))
+    }
+
+    pub(super) fn record_delivery(
+        &mut self,
+        name: &String,
+        delivery: swarm_model::Delivery,
+    ) -> Option<StoreChange> {
+        let volume = Arc::make_mut(self.tables.volumes.get_mut(name)?);
+        volume.file_rollback = Some(delivery).filter(|it| it.rollback > 0);
+        Some(StoreChange::Volumes(vec![name.clone()]))
     }
 
     /// A passed verification says nothing about another location or key, so such a change clears it.

@@ -36,8 +36,16 @@ impl Store {
 
     /// Whether the volume has fallback files, and no service changes the original.
     pub(super) fn is_replaceable(&self, volume: &Volume) -> bool {
-        volume.current_fallback_files().is_some()
-            && self.services_mounting(&volume.name).all(|service| !writes_to(&service.spec, volume))
+        volume.current_fallback_files().is_some() && self.is_only_read(volume)
+    }
+
+    pub fn is_only_read(&self, volume: &Volume) -> bool {
+        self.services_mounting(&volume.name).all(|service| !writes_to(&service.spec, volume))
+    }
+
+    /// Whether tasks get the volume's fallback files on every node.
+    pub fn has_pinned_files(&self, volume: &Volume) -> bool {
+        volume.fallback_files.as_ref().is_some_and(|it| it.is_pinned) && self.is_replaceable(volume)
     }
 
     /// Returns the services that mount a volume with fallback files whose host path is on `node`.
@@ -52,7 +60,8 @@ impl Store {
     pub fn with_fallback_files(&self, spec: &TaskSpec, node: NodeId) -> Option<TaskSpec> {
         let mut changed = None;
         for volume in spec.container.volumes().filter_map(|name| self.volume(name)) {
-            if let Some(files) = volume.fallback_files.as_ref().filter(|_| volume.owner.node != Some(node)) {
+            let is_needed = volume.owner.node != Some(node) || self.has_pinned_files(volume);
+            if let Some(files) = volume.fallback_files.as_ref().filter(|_| is_needed) {
                 files
                     .replace_mounts(&volume.name, &mut changed.get_or_insert_with(|| spec.clone()).container);
             }

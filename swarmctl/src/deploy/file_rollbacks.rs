@@ -1,0 +1,46 @@
+//! Waits until the running tasks have the files that a rollback has ordered back.
+
+use std::time::Duration;
+
+use swarm_proto::v1;
+
+use crate::client::Client;
+use crate::failure::{Failure, Result};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A failure is only a warning, because the services were rolled back. `status` keeps reporting it.
+pub async fn await_files(client: &Client, stack: &v1::Stack) {
+    for (volume, order) in
+        stack.project.iter().flat_map(|it| &it.deliveries).filter(|(_, it)| it.rollback > 0)
+    {
+        match tokio::time::timeout(TIMEOUT, await_volume(client, stack, volume, order.rollback)).await {
+            Ok(Ok(())) => {}
+            Ok(Err(failure)) => eprintln!("warning: {}", failure.to_one_line()),
+            Err(_) => {
+                eprintln!("warning: the node has not restored the earlier files of volume {volume} yet")
+            }
+        }
+    }
+}
+
+async fn await_volume(client: &Client, stack: &v1::Stack, volume: &str, rollback: u64) -> Result<()> {
+    let mounts = |it: &v1::ServiceSpec| {
+        stack.services.contains(&it.name) && it.volume_mounts().any(|(_, name)| name == volume)
+    };
+    for service in client.list_services().await?.iter().filter(|it| it.spec.as_ref().is_some_and(mounts)) {
+        loop {
+            let tasks = client.tasks_of(&service.id).await?;
+            let running = tasks
+                .into_iter()
+                .find(|it| it.desired() == v1::DesiredState::Running && it.state() == v1::TaskState::Running);
+            match running.and_then(|it| it.status) {
+                Some(it) if it.settings_version < rollback => tokio::time::sleep(POLL_INTERVAL).await,
+                Some(it) if !it.error.is_empty() => return Err(Failure::failed(it.error)),
+                Some(_) | None => break,
+            }
+        }
+    }
+    Ok(())
+}
