@@ -352,7 +352,11 @@ impl Admission<'_> {
                 .collect()
         };
         let held = current.map(|service| unrestricted(&service.ports)).unwrap_or_default();
-        let mut new = unrestricted(&spec.ports).into_iter().filter(|port| !held.contains(port));
+        // A later check rejects the cluster's own ports, for which --force is no remedy.
+        let reserved = super::ports::reserved_ports(self.store);
+        let mut new = unrestricted(&spec.ports)
+            .into_iter()
+            .filter(|it| !held.contains(it) && !reserved.contains_key(it));
         match new.find_map(|port| Some((port, self.program_on_port(port)?))) {
             Some((port, holder)) => Err(ApiError::AlreadyExists {
                 object: format!("port {port}"),
