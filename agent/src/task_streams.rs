@@ -42,6 +42,7 @@ use crate::core_queries::{CoreQueries, TaskSummary};
 use crate::executor::Executor;
 use crate::manager_connections::Managers;
 use crate::tunnel_check::TunnelProber;
+use relay::Purpose;
 
 const UNSUPPORTED_MESSAGE: &str = "this operation is not supported by the node's swarmd version";
 const NOT_RESTARTABLE_MESSAGE: &str = "cannot restart the container in place: its task is not on this node, or does not have in-place restarts enabled";
@@ -322,11 +323,11 @@ impl StreamContext {
             Err(error) => Err(start_rejection(error.to_string())),
         };
         match opened {
-            Ok(ContainerSession { has_terminal: terminal, session, streams }) => {
+            Ok(ContainerSession { has_terminal: terminal, purpose, session, streams }) => {
                 let node_hostname = self.hostname.to_string();
                 let begun = wire::TaskStreamBegun { task_name, node_hostname, terminal };
                 send_message(&outbound, TaskReply::Begun(begun)).await;
-                relay::run(session, streams, inbound, outbound).await
+                relay::run(session, streams, purpose, (inbound, outbound)).await
             }
             Err(rejection) => reject((inbound, outbound), rejection).await,
         }
@@ -385,6 +386,7 @@ type StreamHalves = (Streaming<wire::ToTask>, mpsc::Sender<wire::FromTask>);
 /// An open exec, attach or copy session in a container.
 struct ContainerSession {
     has_terminal: bool,
+    purpose: Purpose,
     session: Session,
     streams: StdioStreams,
 }
@@ -401,7 +403,8 @@ fn exec(container: &Container, command: wire::ExecCommand) -> Result<ContainerSe
         is_probe: false,
     };
     let (session, streams) = container.exec(&command)?;
-    Ok(ContainerSession { has_terminal: command.terminal.is_some(), session, streams })
+    let purpose = if command.terminal.is_some() { Purpose::Console } else { Purpose::Command };
+    Ok(ContainerSession { purpose, has_terminal: command.terminal.is_some(), session, streams })
 }
 
 /// Whether the task is a single run, as of `run`, whose output may be data. A service must not wait for a slow client.
@@ -424,7 +427,9 @@ fn attach(
         let other = WindowSize { rows: size.rows.saturating_add(1), ..size };
         let _ = session.resize(other).and_then(|()| session.resize(size));
     }
-    Ok(ContainerSession { has_terminal, session, streams })
+    let purpose =
+        if request.owns_task && is_lossless && !has_terminal { Purpose::Command } else { Purpose::Console };
+    Ok(ContainerSession { has_terminal, purpose, session, streams })
 }
 
 fn start_rejection(reason: String) -> Rejection {

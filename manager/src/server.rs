@@ -69,8 +69,8 @@ const MAX_MESSAGE_BYTES: usize = 4 << 20;
 const MAX_STACK_BYTES: usize = 16 << 20;
 const MAX_CONCURRENT_CALLS: u32 = 1_024;
 /// The HTTP/2 flow-control window, which limits the in-flight bytes of an uploaded archive.
-const STREAM_WINDOW_BYTES: u32 = 1 << 20;
-const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
+const STREAM_WINDOW_BYTES: u32 = 4 << 20;
+const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 /// The size limit for a call's headers, which contain little more than its path.
 const MAX_HEADER_BYTES: u32 = 16 << 10;
 
@@ -147,7 +147,8 @@ impl Operations {
         config: Arc<ArcSwap<ServerConfig>>,
         cluster: ClusterId,
     ) -> JoinHandle<()> {
-        let incoming = accept_tls(listener, config, cluster, self.revocations.clone());
+        let incoming =
+            swarm_pki::link::accept_links(accept_tls(listener, config, cluster, self.revocations.clone()));
         let stopping = self.stop_token.clone().cancelled_owned();
         let server = Server::builder()
             .http2_keepalive_interval(Some(PING_INTERVAL))

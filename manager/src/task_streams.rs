@@ -4,8 +4,10 @@
 //! own sender.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::ready;
 use std::sync::Arc;
 
+use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
 use swarm_image::Digest;
 use swarm_model::{Id, NodeId, Principal};
@@ -16,12 +18,14 @@ use tonic::Streaming;
 
 use crate::images::{PinnedLayers, UnnamedImage};
 
-/// The maximum number of concurrent streams. Each may have 1 MiB in flight.
+/// The maximum number of concurrent streams. Each may have 4 MiB in flight.
 const MAX_STREAMS: usize = 128;
 /// A separate limit for streams that are opened once per node, mostly for statistics. They carry only a few KiB.
 const MAX_NODE_STREAMS: usize = 4_096;
 /// The maximum number of images that one build starts from or copies from.
 const MAX_BASE_IMAGES: usize = 256;
+
+pub type OperatorMessages = stream::BoxStream<'static, Result<v1::ToTask, tonic::Status>>;
 
 /// A cloneable handle to the table of streams.
 #[derive(Clone)]
@@ -66,7 +70,7 @@ pub struct BaseImage {
 pub struct WaitingOperator {
     /// The operator's first message, which specifies the operation.
     pub request: v1::BeginTaskStream,
-    pub messages: Streaming<v1::ToTask>,
+    pub messages: OperatorMessages,
     by: Principal,
     agent: oneshot::Sender<Streaming<v1::FromTask>>,
 }
@@ -98,7 +102,7 @@ impl TaskStreams {
         &self,
         by: Principal,
         request: v1::BeginTaskStream,
-        messages: Streaming<v1::ToTask>,
+        messages: OperatorMessages,
     ) -> Option<(StreamReservation, oneshot::Receiver<Streaming<v1::FromTask>>)> {
         let permits = match request.what {
             Some(
@@ -239,10 +243,7 @@ impl TaskStreams {
 
 impl WaitingOperator {
     /// Passes the agent's stream to the operator, and returns the operator's request and stream.
-    pub fn connect_agent(
-        self,
-        agent: Streaming<v1::FromTask>,
-    ) -> (v1::BeginTaskStream, Streaming<v1::ToTask>) {
+    pub fn connect_agent(self, agent: Streaming<v1::FromTask>) -> (v1::BeginTaskStream, OperatorMessages) {
         // If the operator has disconnected, the agent notices because the operator's stream ends.
         let _ = self.agent.send(agent);
         (self.request, self.messages)
@@ -255,4 +256,12 @@ impl Drop for StreamReservation {
         self.streams.0.builds.lock().remove(&self.id);
         self.streams.0.layer_fetches.lock().remove(&self.id);
     }
+}
+
+/// Ends the messages at an error. If `client` has vanished without hanging up, a last message tells the agent.
+pub fn until_disconnected(messages: Streaming<v1::ToTask>, client: Option<u128>) -> OperatorMessages {
+    let abandon = v1::ToTask { message: Some(v1::to_task::Message::Abandon(v1::to_task::Abandon {})) };
+    let last =
+        stream::iter([Ok(abandon)]).filter(move |_| ready(client.is_some_and(swarm_pki::link::has_vanished)));
+    messages.take_while(|message| ready(message.is_ok())).chain(last).boxed()
 }

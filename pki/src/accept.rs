@@ -48,8 +48,8 @@ pub type LocalConnections = Connections<UnixStream>;
 
 /// A stream of accepted connections, for tonic's `serve_with_incoming`.
 pub struct Connections<S> {
-    ready: mpsc::Receiver<Connection<S>>,
-    accept_task: JoinHandle<()>,
+    pub(crate) ready: mpsc::Receiver<Connection<S>>,
+    pub(crate) accept_task: JoinHandle<()>,
 }
 
 impl<S> Stream for Connections<S> {

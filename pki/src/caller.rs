@@ -38,13 +38,13 @@ pub struct Connection<S> {
     /// Closes the connection when the caller is removed from the cluster.
     close_signal: Option<Arc<CloseSignal>>,
     /// Counts the connection against the limit for anonymous and revoked callers.
-    _permit: Option<OwnedSemaphorePermit>,
+    permit: Option<OwnedSemaphorePermit>,
 }
 
 impl<S> Connection<S> {
     pub(crate) fn new(stream: S, caller: Caller) -> Self {
         let stream = CoalescedStream::new(stream);
-        Self { stream, caller, deadline: None, close_signal: None, _permit: None }
+        Self { stream, caller, deadline: None, close_signal: None, permit: None }
     }
 
     /// Creates a connection that stays open until its caller is revoked.
@@ -59,7 +59,23 @@ impl<S> Connection<S> {
 
     /// Creates a connection that holds `permit` and closes after `limit`.
     pub(crate) fn limited(stream: S, caller: Caller, limit: Duration, permit: OwnedSemaphorePermit) -> Self {
-        Self { _permit: Some(permit), ..Self::new(stream, caller) }.with_lifetime(limit)
+        Self { permit: Some(permit), ..Self::new(stream, caller) }.with_lifetime(limit)
+    }
+
+    pub(crate) fn is_limited(&self) -> bool {
+        self.permit.is_some()
+    }
+
+    /// Keeps the caller, the lifetime and the signal of revocation.
+    pub(crate) fn replace_stream<T>(self, replace: impl FnOnce(S) -> T) -> Connection<T> {
+        let Self { stream, caller, deadline, close_signal, permit } = self;
+        Connection {
+            stream: CoalescedStream::new(replace(stream.stream)),
+            caller,
+            deadline,
+            close_signal,
+            permit,
+        }
     }
 
     fn is_revoked(&self, context: &Context<'_>) -> bool {

@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 ///   clients, so their frames are sent together.
 #[derive(Debug)]
 pub struct CoalescedStream<S> {
-    stream: S,
+    pub(crate) stream: S,
     /// Whether the stream has yielded to other tasks since the last flush.
     yielded: bool,
 }

@@ -19,6 +19,7 @@ mod expired_callers;
 pub mod host_certificate;
 mod identity;
 mod join;
+pub mod link;
 mod manager_address;
 mod operator;
 mod peers;

@@ -56,7 +56,7 @@ pub fn reporting_server_config(
         .with_client_cert_verifier(Arc::new(ExpiryReporter { verifier, report: Box::new(report) }))
         .with_single_cert(credentials.chain()?, credentials.key()?)
         .map_err(TlsError::Certificate)?;
-    config.alpn_protocols = vec![HTTP2_ALPN.to_vec()];
+    config.alpn_protocols = vec![crate::link::ALPN.to_vec(), HTTP2_ALPN.to_vec()];
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Ok(Arc::new(config))

@@ -105,6 +105,10 @@ impl WatchedStream {
         Ok(Self { is_outgoing: true, ..Self::accepted(TcpStream::connect(address).await?)? })
     }
 
+    pub(crate) fn peer_address(&self) -> io::Result<std::net::SocketAddr> {
+        self.stream.peer_addr()
+    }
+
     /// The caller must send a ping after [`PING_INTERVAL`] without data.
     pub(crate) fn watch(&mut self) {
         self.liveness.slow_checks = if self.is_outgoing && was_link_slow() { SLOW_CHECKS } else { 0 };

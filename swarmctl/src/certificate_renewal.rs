@@ -1,4 +1,4 @@
-//! Renews the operator's certificate in the background of a command: after half of its lifetime, and during a CA
+//! Renews the operator's certificate in the background of a command: on the first use of each day, and during a CA
 //! rotation, so that the context trusts the new root in time. Failures are not reported, because the next command
 //! retries. The same check fetches the managers' current addresses.
 
@@ -14,6 +14,9 @@ use crate::context::{ContextStore, RemoteContext};
 
 /// How long swarmctl waits for a running certificate renewal after the command itself has finished.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A certificate lasts 30 days, so a context survives 29 days without use.
+const RENEWAL_AGE: Duration = Duration::from_hours(20);
 
 pub struct Renewal {
     task: Option<JoinHandle<()>>,
@@ -49,7 +52,7 @@ async fn renew(name: String, text: String, client: Client, is_needed: Arc<Atomic
         let roots = current.root_certificates.trim();
         !roots.is_empty() && roots != old.roots_pem().trim()
     };
-    if !is_past_half_lifetime(&old, SystemTime::now()) && !roots_changed.await {
+    if !is_due(&old, SystemTime::now()) && !roots_changed.await {
         return;
     }
     is_needed.store(true, Ordering::Relaxed);
@@ -60,8 +63,8 @@ async fn renew(name: String, text: String, client: Client, is_needed: Arc<Atomic
     }
 }
 
-fn is_past_half_lifetime(credentials: &OperatorCredentials, now: SystemTime) -> bool {
+fn is_due(credentials: &OperatorCredentials, now: SystemTime) -> bool {
     let Ok((from, until)) = credentials.validity() else { return false };
     let lifetime = until.duration_since(from).unwrap_or_default();
-    now > from + lifetime / 2
+    now > from + (lifetime / 2).min(RENEWAL_AGE)
 }

@@ -15,12 +15,14 @@ mod docker;
 mod events;
 mod exec;
 mod file;
+mod help;
 mod image;
 pub mod invocation;
 mod late_host;
 mod network;
 mod node;
 mod oidc;
+mod patience;
 mod preview;
 mod project_files;
 mod provision;
@@ -118,7 +120,7 @@ pub struct Cli {
 impl Cli {
     /// Returns the full command line definition, including hidden forms that earlier releases accepted.
     pub fn definition() -> clap::Command {
-        Self::command().mut_subcommands(late_host::add_host_flag)
+        help::grouped(Self::command()).mut_subcommands(late_host::add_host_flag)
     }
 
     /// Parses `arguments` in native mode. The first argument is the program's name.

@@ -1,5 +1,7 @@
 //! The channel that all gRPC clients share. With a context, it uses any reachable manager and reconnects on demand.
 
+mod lists;
+
 use std::path::Path;
 use std::time::Duration;
 
@@ -27,6 +29,7 @@ pub struct Client {
     channel: Channel,
     /// The context's name and transport, or `None` on a connection to a node's own socket.
     remote: Option<(String, Transport)>,
+    snapshot: Option<std::sync::Arc<lists::Snapshot>>,
 }
 
 #[derive(Clone)]
@@ -48,30 +51,44 @@ macro_rules! clients {
 impl Client {
     /// Connects to `target`. An error names the daemon to start, or each address that was tried with the cause.
     pub async fn connect(target: &Target) -> Result<Self> {
+        Self::connect_with(target, None).await
+    }
+
+    /// With `patience`, calls to another machine outlast an outage of that length.
+    pub async fn connect_with(target: &Target, patience: Option<Duration>) -> Result<Self> {
         match target {
             Target::Socket(path) => Self::connect_socket(path).await,
-            Target::Managers(remote) => Self::connect_managers(remote).await,
-            Target::Token(login) => Self::connect_token(login).await,
-            Target::SshNode(host) => {
-                Tunnel::to_node(host.clone(), "swarmctl").connect().await.map(Self::for_node)
+            Target::Managers(remote) => Self::connect_managers(remote, patience).await,
+            Target::Token(login) => Self::connect_token(login, patience).await,
+            Target::SshNode(host) => Tunnel::to_node(host.clone(), "swarmctl")
+                .with_patience(patience)
+                .connect()
+                .await
+                .map(Self::for_node),
+            Target::SshManagers { name, hosts, cluster } => {
+                Self::connect_ssh(name, hosts, cluster, patience).await
             }
-            Target::SshManagers { name, hosts, cluster } => Self::connect_ssh(name, hosts, cluster).await,
         }
     }
 
     pub fn for_node(channel: Channel) -> Self {
-        Self { channel, remote: None }
+        Self { channel, snapshot: None, remote: None }
     }
 
-    async fn connect_ssh(name: &str, hosts: &[Destination], cluster: &str) -> Result<Self> {
-        let tunnel = Tunnel::to_managers(hosts.to_vec(), cluster);
+    async fn connect_ssh(
+        name: &str,
+        hosts: &[Destination],
+        cluster: &str,
+        patience: Option<Duration>,
+    ) -> Result<Self> {
+        let tunnel = Tunnel::to_managers(hosts.to_vec(), cluster).with_patience(patience);
         let channel = tunnel.connect().await?;
         if tunnel.hosts() != hosts {
             // Save the host order so that the next command tries the working host first. A failure only costs time.
             let entry = ContextEntry::Ssh { ssh: tunnel.hosts(), cluster: cluster.to_owned() };
             let _ = ContextStore::open().and_then(|files| files.save_entry(name, &entry));
         }
-        Ok(Self { channel, remote: Some((name.to_owned(), Transport::Ssh)) })
+        Ok(Self { channel, snapshot: None, remote: Some((name.to_owned(), Transport::Ssh)) })
     }
 
     /// The name of the context, if it uses SSH.
@@ -93,7 +110,7 @@ impl Client {
         Ok(Self::for_node(channel))
     }
 
-    async fn connect_managers(remote: &RemoteContext) -> Result<Self> {
+    async fn connect_managers(remote: &RemoteContext, patience: Option<Duration>) -> Result<Self> {
         let RemoteContext { name, managers, credentials } = remote;
         let unusable = |reason: String| {
             Failure::failed(format!("context {name:?} cannot be used"))
@@ -110,14 +127,14 @@ impl Client {
         }
         let dialler = OperatorDialler::new(credentials, managers.clone());
         let dialler = dialler.map_err(|error| unusable(error.to_string()))?;
-        let channel = dialler.connect().await.map_err(|error| Failure::unreachable(&error))?;
-        Ok(Self { channel, remote: Some((name.clone(), Transport::Tls(dialler))) })
+        let channel = dialler.connect_with(patience).await.map_err(|error| Failure::unreachable(&error))?;
+        Ok(Self { channel, snapshot: None, remote: Some((name.clone(), Transport::Tls(dialler))) })
     }
 
-    async fn connect_token(login: &TokenLogin) -> Result<Self> {
+    async fn connect_token(login: &TokenLogin, patience: Option<Duration>) -> Result<Self> {
         let dialler = login.dialler().await?;
-        let channel = dialler.connect().await.map_err(|error| Failure::unreachable(&error))?;
-        Ok(Self { channel, remote: Some((String::new(), Transport::Token(dialler.role()))) })
+        let channel = dialler.connect_with(patience).await.map_err(|error| Failure::unreachable(&error))?;
+        Ok(Self { channel, snapshot: None, remote: Some((String::new(), Transport::Token(dialler.role()))) })
     }
 
     pub fn role(&self) -> OperatorRole {
@@ -188,35 +205,6 @@ impl Client {
         overview: overview_client::OverviewClient,
         logs: logs_client::LogsClient,
         task_streams: task_streams_client::TaskStreamsClient,
-    }
-
-    pub async fn list_services(&self) -> Result<Vec<v1::Service>> {
-        Ok(self.services().list(v1::ListServicesRequest {}).await?.into_inner().services)
-    }
-
-    pub async fn list_nodes(&self) -> Result<Vec<v1::Node>> {
-        Ok(self.nodes().list(v1::ListNodesRequest {}).await?.into_inner().nodes)
-    }
-
-    pub async fn list_volumes(&self) -> Result<Vec<v1::Volume>> {
-        Ok(self.volumes().list(v1::ListVolumesRequest {}).await?.into_inner().volumes)
-    }
-
-    pub async fn get_cluster(&self) -> Result<v1::Cluster> {
-        Ok(self.clusters().get(v1::GetClusterRequest {}).await?.into_inner())
-    }
-
-    pub async fn list_service_specs(&self) -> Result<Vec<v1::ServiceSpec>> {
-        Ok(self.list_services().await?.into_iter().filter_map(|service| service.spec).collect())
-    }
-
-    pub async fn list_tasks(&self) -> Result<Vec<v1::Task>> {
-        self.tasks_of("").await
-    }
-
-    pub async fn tasks_of(&self, service_id: &str) -> Result<Vec<v1::Task>> {
-        let request = v1::ListTasksRequest { service_id: service_id.to_owned(), ..Default::default() };
-        Ok(self.tasks().list(request).await?.into_inner().tasks)
     }
 
     /// Retries during a leader change.

@@ -41,10 +41,8 @@ pub struct Container<'a> {
 
 impl ProjectState {
     pub async fn fetch(client: &Client, stack: &str) -> Result<Self> {
-        let services = client.retry(|| async { client.services().list(v1::ListServicesRequest {}).await });
-        let services = services.await?.into_inner().services;
-        let tasks = client.retry(|| async { client.tasks().list(v1::ListTasksRequest::default()).await });
-        Ok(Self::new(stack, &services, &tasks.await?.into_inner().tasks))
+        let client = client.snapshot();
+        Ok(Self::new(stack, &client.list_services().await?, &client.list_tasks().await?))
     }
 
     pub fn new(stack: &str, services: &[v1::Service], tasks: &[v1::Task]) -> Self {

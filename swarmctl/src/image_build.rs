@@ -116,7 +116,7 @@ pub async fn build(
     let begin = v1::BeginTaskStream { task: String::new(), what: Some(What::Build(request)) };
     let (outbound, queue) = new_request_stream(begin).await;
     let mut inbound = client.task_streams().build(queue).await?.into_inner();
-    let window = Window::default();
+    let window = Window::for_archive();
     let (cached_tx, cached) = oneshot::channel();
     let (mut marks, mut cached_tx) = (HashSet::new(), Some(cached_tx));
     let (ssh_tx, ssh_rx) = mpsc::channel(1);

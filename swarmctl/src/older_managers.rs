@@ -124,8 +124,7 @@ async fn predate_format_13(client: &Client) -> Result<bool> {
 }
 
 async fn state_format(client: &Client) -> Result<Option<u32>> {
-    let cluster = client.retry(|| async { client.clusters().get(v1::GetClusterRequest {}).await }).await?;
-    Ok(cluster.get_ref().state_format)
+    Ok(client.snapshot().get_cluster().await?.state_format)
 }
 
 fn unsupported_failure(service: &str) -> Failure {

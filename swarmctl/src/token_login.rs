@@ -167,6 +167,9 @@ impl TokenLogin {
             TokenSource::Secret(_) => exchange().await?,
             TokenSource::Oidc(_) => retry_oidc_login(exchange).await?,
         };
+        if !registration.expiry_warning.is_empty() {
+            eprintln!("warning: {}; {NEW_TOKEN_HINT}", registration.expiry_warning);
+        }
         let port = port_of(&responding).unwrap_or(MANAGER_PORT);
         let dialler = OperatorDialler::new(&registration.credentials, vec![responding]).map_err(|error| {
             Failure::failed("cannot use the token's certificate").cause(error.to_string())

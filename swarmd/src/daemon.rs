@@ -49,11 +49,12 @@ pub async fn run(args: NodeArgs) -> anyhow::Result<()> {
     };
     let _docker_socket = DockerSocket::open(&socket, local.clone())
         .inspect_err(|error| warn!(error = format!("{error:#}"), "cannot serve the Docker API on this node"));
-    let connections = swarm_pki::accept_local(listener);
-    let server = tokio::spawn(swarm_vital::task(
-        "local socket",
-        Server::builder().serve_with_incoming(local, connections),
-    ));
+    let connections = swarm_pki::link::accept_links(swarm_pki::accept_local(listener));
+    // Uploads arrive here over SSH too, where the window limits the bytes per round trip.
+    let builder =
+        Server::builder().initial_stream_window_size(4 << 20).initial_connection_window_size(16 << 20);
+    let server =
+        tokio::spawn(swarm_vital::task("local socket", builder.serve_with_incoming(local, connections)));
     info!(socket = %socket.display(), "swarmd is ready");
     systemd::notify_ready();
 

@@ -42,6 +42,7 @@ pub(super) async fn copy(
     let open = move |container: &Container| {
         container.copy(&files).map(|(session, streams)| ContainerSession {
             has_terminal: false,
+            purpose: super::Purpose::Copy,
             session,
             streams,
         })
@@ -94,7 +95,7 @@ async fn send_file_system(
         Ok(has_paused) => has_paused,
         Err(reason) => return reject((inbound, outbound), start_rejection(reason)).await,
     };
-    let (window, (sender, mut chunks)) = (Window::default(), mpsc::channel(1));
+    let (window, (sender, mut chunks)) = (Window::for_archive(), mpsc::channel(1));
     let out = Box::new(BufWriter::with_capacity(CHUNK_BYTES, ChunkWriter(sender)));
     let read = node.executor.read_file_system(summary.assignment, content, out);
     let send = async {

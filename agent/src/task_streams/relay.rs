@@ -3,6 +3,7 @@
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixDatagram as StdSocket;
+use std::time::Duration;
 
 use rustix::io::fcntl_dupfd_cloexec;
 use swarm_proto::task_stream::{CHUNK_BYTES, QUEUE_CAPACITY, Window};
@@ -15,87 +16,173 @@ use tokio::net::UnixDatagram;
 use tokio::net::unix::pipe::{Receiver, Sender};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
-use super::{send_message, wait_for_close, window_size};
+use super::{StreamHalves, send_message, wait_for_close, window_size};
 
 /// The most output that is read after the command has exited. Pipes and terminals buffer less, so any further output
 /// comes from processes that the command left behind, which are not waited for.
 const MAX_DRAIN_BYTES: usize = 2 << 20;
+/// `compose exec` always connects the input, so an abandoned command may or may not be waiting for it.
+const UNUSED_INPUT_TIMEOUT: Duration = Duration::from_hours(1);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Outbound = mpsc::Sender<wire::FromTask>;
 /// Wraps an output chunk in a stdout or stderr message.
 type OutputWrapper = fn(bytes::Bytes) -> TaskReply;
 
+/// Whose process a session is connected to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    /// A command without a terminal that runs for this client.
+    Command,
+    Copy,
+    /// A service's main process, or a terminal.
+    Console,
+}
+
+enum Outcome {
+    Exited(i32),
+    Detached,
+    Abandoned,
+    Disconnected,
+}
+
+struct Relay {
+    session: Session,
+    events: SessionEvents,
+    window: Window,
+    exited: CancellationToken,
+    outputs: JoinSet<()>,
+    input: Option<mpsc::Sender<bytes::Bytes>>,
+    has_received_input: bool,
+    outbound: Outbound,
+}
+
 /// Relays messages until the command has exited and all its output is sent, or the operator disconnects.
 pub async fn run(
     session: Session,
     streams: StdioStreams,
-    mut inbound: Streaming<wire::ToTask>,
-    outbound: Outbound,
+    purpose: Purpose,
+    (mut inbound, outbound): StreamHalves,
 ) -> Result<(), Status> {
-    let failed = |error: io::Error| Status::internal(error.to_string());
-    let events = SessionEvents::new(&session).map_err(failed)?;
-    let (window, exited) = (Window::default(), CancellationToken::new());
-    let mut outputs = JoinSet::new();
+    let window = if purpose == Purpose::Copy { Window::for_archive() } else { Window::default() };
+    let (events, exited, mut outputs) =
+        (SessionEvents::new(&session)?, CancellationToken::new(), JoinSet::new());
     for (file, wrap) in [
         (streams.stdout, TaskReply::Stdout as OutputWrapper),
         (streams.stderr, TaskReply::Stderr as OutputWrapper),
     ] {
         if let Some(file) = file {
-            let file = Receiver::from_owned_fd_unchecked(file).map_err(failed)?;
+            let file = Receiver::from_owned_fd_unchecked(file)?;
             outputs.spawn(forward_output(file, wrap, window.clone(), exited.clone(), outbound.clone()));
         }
     }
-    let mut input =
-        streams.stdin.map(|file| forward_input(file, outbound.clone())).transpose().map_err(failed)?;
-    let mut exit_code = None;
-    loop {
-        tokio::select! {
-            message = inbound.message() => match message?.and_then(|message| message.message) {
-                Some(TaskRequest::Input(piece)) => {
-                    if let Some(Err(mpsc::error::TrySendError::Full(_))) = input.as_ref().map(|input| input.try_send(piece)) {
-                        return Err(Status::resource_exhausted("protocol error: the client sent data faster than the node allows"));
-                    }
-                }
-                Some(TaskRequest::InputEnd(_)) => input = None,
-                Some(TaskRequest::Taken(pieces)) => window.release(pieces),
-                Some(TaskRequest::Resize(size)) => drop(session.resize(window_size(size))),
-                Some(TaskRequest::Signal(number)) => {
-                    let signal = i32::try_from(number).ok().and_then(|number| Signal::from_number(number).ok());
-                    drop(signal.map(|signal| session.signal(signal)));
-                }
-                Some(TaskRequest::Detach(_)) => return session.detach().map_err(failed),
-                Some(TaskRequest::Begin(_)) => return Err(Status::invalid_argument("protocol error: the client sent a second start request in one exec or attach session")),
-                Some(TaskRequest::SshAnswer(_)) => {}
-                // The operator has disconnected. Dropping the session hangs up the command.
-                None => return Ok(()),
-            },
-            event = events.next(&session), if exit_code.is_none() => match event.map_err(failed)? {
-                SessionEvent::Exited { code, .. } => {
-                    exit_code = Some(code);
-                    exited.cancel();
-                }
-                SessionEvent::OutputSkipped => {
-                    let notice = "some output was skipped because the client read it too slowly; the task's \
-                         log has the full output";
-                    send_message(&outbound, TaskReply::Notice(notice.to_owned())).await;
-                }
-                SessionEvent::ShimLost => {
-                    send_message(&outbound, TaskReply::Notice("the task was stopped; its exit status is unknown".to_owned())).await;
-                    return Ok(());
-                }
-            },
-            _ = outputs.join_next(), if !outputs.is_empty() => {}
-        }
-        if let Some(exit_code) = exit_code
-            && outputs.is_empty()
-        {
-            send_message(&outbound, TaskReply::Ended(wire::TaskCommandEnded { exit_code })).await;
-            drop((outbound, input));
+    let input = streams.stdin.map(|file| forward_input(file, outbound.clone())).transpose()?;
+    let mut relay =
+        Relay { session, events, window, exited, outputs, input, has_received_input: false, outbound };
+    match relay.forward(&mut inbound).await {
+        Ok(Outcome::Exited(exit_code)) => {
+            send_message(&relay.outbound, TaskReply::Ended(wire::TaskCommandEnded { exit_code })).await;
+            drop(relay);
             wait_for_close(inbound).await;
-            return Ok(());
+            Ok(())
+        }
+        Ok(Outcome::Detached) => Ok(relay.session.detach()?),
+        // Dropping the session hangs up the command.
+        outcome => {
+            if purpose == Purpose::Command && !relay.exited.is_cancelled() {
+                relay.finish_alone(matches!(outcome, Ok(Outcome::Abandoned))).await;
+            }
+            outcome.map(drop)
+        }
+    }
+}
+
+impl Relay {
+    async fn forward(&mut self, inbound: &mut Streaming<wire::ToTask>) -> Result<Outcome, Status> {
+        let mut exit_code = None;
+        loop {
+            tokio::select! {
+                message = inbound.message() => if let Some(outcome) = self.handle(message?.and_then(|it| it.message))? {
+                    return Ok(outcome);
+                },
+                event = self.events.next(&self.session), if exit_code.is_none() => match event? {
+                    SessionEvent::Exited { code, .. } => {
+                        exit_code = Some(code);
+                        self.exited.cancel();
+                    }
+                    SessionEvent::OutputSkipped => {
+                        let notice = "some output was skipped because the client read it too slowly; the task's \
+                             log has the full output";
+                        send_message(&self.outbound, TaskReply::Notice(notice.to_owned())).await;
+                    }
+                    SessionEvent::ShimLost => {
+                        let notice = "the task was stopped; its exit status is unknown";
+                        send_message(&self.outbound, TaskReply::Notice(notice.to_owned())).await;
+                        return Ok(Outcome::Disconnected);
+                    }
+                },
+                _ = self.outputs.join_next(), if !self.outputs.is_empty() => {}
+            }
+            if let Some(code) = exit_code.filter(|_| self.outputs.is_empty()) {
+                return Ok(Outcome::Exited(code));
+            }
+        }
+    }
+
+    fn handle(&mut self, message: Option<TaskRequest>) -> Result<Option<Outcome>, Status> {
+        match message {
+            Some(TaskRequest::Input(piece)) => {
+                self.has_received_input = true;
+                if let Some(Err(mpsc::error::TrySendError::Full(_))) =
+                    self.input.as_ref().map(|input| input.try_send(piece))
+                {
+                    return Err(Status::resource_exhausted(
+                        "protocol error: the client sent data faster than the node allows",
+                    ));
+                }
+            }
+            Some(TaskRequest::InputEnd(_)) => self.input = None,
+            Some(TaskRequest::Taken(pieces)) => self.window.release(pieces),
+            Some(TaskRequest::Resize(size)) => drop(self.session.resize(window_size(size))),
+            Some(TaskRequest::Signal(number)) => {
+                let signal = i32::try_from(number).ok().and_then(|number| Signal::from_number(number).ok());
+                drop(signal.map(|signal| self.session.signal(signal)));
+            }
+            Some(TaskRequest::Begin(_)) => {
+                return Err(Status::invalid_argument(
+                    "protocol error: the client sent a second start request in one exec or attach session",
+                ));
+            }
+            Some(TaskRequest::SshAnswer(_)) => {}
+            Some(TaskRequest::Detach(_)) => return Ok(Some(Outcome::Detached)),
+            Some(TaskRequest::Abandon(_)) => return Ok(Some(Outcome::Abandoned)),
+            None => return Ok(Some(Outcome::Disconnected)),
+        }
+        Ok(None)
+    }
+
+    /// Lets an abandoned command run to its end, and keeps a command from taking truncated input for all of it.
+    async fn finish_alone(&self, is_abandoned: bool) {
+        self.window.close();
+        let exit =
+            || async { while let Ok(SessionEvent::OutputSkipped) = self.events.next(&self.session).await {} };
+        let is_input_open = self.input.as_ref().is_some_and(|it| !it.is_closed());
+        let limit = match (is_abandoned, is_input_open, self.has_received_input) {
+            (true, false, _) => return exit().await,
+            (true, true, false) => UNUSED_INPUT_TIMEOUT,
+            (true, true, true) => Duration::ZERO,
+            (false, true, true) => {
+                let _ = "HUP".parse().map(|hang_up| self.session.signal(hang_up));
+                EXIT_TIMEOUT
+            }
+            (false, ..) => return,
+        };
+        if timeout(limit, exit()).await.is_err() && self.session.signal(Signal::KILL).is_ok() {
+            let _ = timeout(EXIT_TIMEOUT, exit()).await;
         }
     }
 }
@@ -133,7 +220,9 @@ async fn forward_output(
 
 async fn send_chunk(chunk: &[u8], wrap: OutputWrapper, window: &Window, outbound: &Outbound) {
     window.acquire().await;
-    send_message(outbound, wrap(bytes::Bytes::copy_from_slice(chunk))).await;
+    if !window.is_closed() {
+        send_message(outbound, wrap(bytes::Bytes::copy_from_slice(chunk))).await;
+    }
 }
 
 /// Spawns a task that writes queued chunks to stdin and acknowledges each. Dropping the sender closes stdin.

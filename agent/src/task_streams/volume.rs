@@ -46,7 +46,7 @@ pub async fn export(
         })
         .await
     };
-    let window = Window::default();
+    let window = Window::for_archive();
     let (send_window, sender) = (window.clone(), outbound.clone());
     let sending = tokio::spawn(async move {
         while let Some(chunk) = archive.recv().await {

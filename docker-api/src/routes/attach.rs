@@ -150,6 +150,7 @@ async fn run(call: &ApiCall, mut container: Container, client: Client<'_>) -> Re
     }
     if follow && (client.input.is_some() || !from_start) {
         let what = What::Attach(v1::AttachCommand {
+            owns_task: false,
             stdin: client.input.is_some(),
             terminal: *client.window_size.borrow(),
         });

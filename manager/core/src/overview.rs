@@ -240,6 +240,7 @@ impl OverviewCache {
             .chain(self.node_loss.notice.clone())
             .chain(routes::error_notices(view, now))
             .chain(recovery::recovery_notices(view))
+            .chain(identity::token_notices(view, now))
             .chain(failovers::pinned_file_notices(view, now))
             .collect()
     }

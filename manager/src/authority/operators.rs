@@ -19,6 +19,7 @@ pub struct OperatorGrant {
     pub managers: Vec<String>,
     /// The root certificates to trust, in PEM format.
     pub root_certificates: String,
+    pub expiry_warning: Option<String>,
 }
 
 impl ClusterAuthority {
@@ -82,7 +83,14 @@ impl ClusterAuthority {
         let chain = load_issuer(&cluster)?.issue_operator(request, &identity, &account.name, now, until);
         let certificate_chain = chain.map_err(AdmissionError::Authority)?;
         let managers = self.manager_addresses();
-        Ok(OperatorGrant { account, certificate_chain, managers, root_certificates: cluster.trusted_roots() })
+        let expiry_warning = account.expiry_warning(self.engine.clock().now());
+        Ok(OperatorGrant {
+            expiry_warning,
+            account,
+            certificate_chain,
+            managers,
+            root_certificates: cluster.trusted_roots(),
+        })
     }
 }
 

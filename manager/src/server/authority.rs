@@ -102,6 +102,7 @@ impl CertificateAuthority for Operations {
 
 fn operator_response(grant: OperatorGrant) -> v1::IssueOperatorCertificateResponse {
     v1::IssueOperatorCertificateResponse {
+        expiry_warning: grant.expiry_warning.unwrap_or_default(),
         certificate_chain: grant.certificate_chain,
         managers: grant.managers,
         root_certificates: grant.root_certificates,

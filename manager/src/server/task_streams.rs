@@ -6,7 +6,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt};
 use swarm_model::legacy_text::audit::COPY_IN_PREFIX;
 use swarm_model::{Id, Principal, Verb};
-use swarm_pki::Caller;
+use swarm_pki::{Caller, link};
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 use swarm_proto::v1::from_task::Message as TaskReply;
@@ -23,7 +23,7 @@ use super::{Reply, ResponseStream, backups, builds, stream_scope};
 use crate::operations::{
     AcceptedTasks, BuilderRequest, Operations, TaskAccessRequest, choose_best_task, choose_only_task,
 };
-use crate::task_streams::StreamReservation;
+use crate::task_streams::{StreamReservation, until_disconnected};
 
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time limit for an agent to open its stream after the leader has requested it.
@@ -160,8 +160,7 @@ impl TaskStreams for TaskStreamCalls {
         let begin = v1::ToTask { message: Some(TaskRequest::Begin(begin)) };
         let stopping = self.operations.stop_token.clone().cancelled_owned();
         // The stream closes when the operator disconnects or this manager stops.
-        let messages =
-            messages.take_while(|message| std::future::ready(message.is_ok())).take_until(stopping);
+        let messages = messages.take_until(stopping);
         Ok(Response::new(stream::iter([Ok(begin)]).chain(messages).boxed()))
     }
 
@@ -243,6 +242,8 @@ impl TaskStreamCalls {
         let caller = request.extensions().get::<Caller>().copied();
         let records_own_failure = request.extensions().get::<RecordsOwnFailure>().is_some();
         let by = principal(&request)?;
+        let client =
+            request.metadata().get(link::CLIENT_HEADER).and_then(|it| it.to_str().ok()?.parse().ok());
         let mut messages = request.into_inner();
         let (task, mut what) = match first_message(&mut messages).await?.message {
             Some(TaskRequest::Begin(v1::BeginTaskStream { task, what: Some(what) })) if is_allowed(&what) => {
@@ -260,7 +261,11 @@ impl TaskStreamCalls {
         builds::limit_to_scope(&self.operations, &by, &mut what)?;
         backups::add_backup_access(&self.operations, &by, &mut what).await?;
         let begin = v1::BeginTaskStream { task: task.clone(), what: Some(what.clone()) };
-        let waiting = self.operations.task_streams.register_operator(by.clone(), begin, messages);
+        let waiting = self.operations.task_streams.register_operator(
+            by.clone(),
+            begin,
+            until_disconnected(messages, client),
+        );
         let (reservation, agent_stream) = waiting.ok_or_else(|| {
             Status::resource_exhausted(
                 "this manager has too many open streams (e.g. exec, cp, build); use another manager",

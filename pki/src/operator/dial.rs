@@ -13,12 +13,15 @@ use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use swarm_model::OperatorRole;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Uri};
 
 use super::{OperatorCredentials, operator_tls_config};
 use crate::dial::{endpoint, handshake, watched};
 use crate::identity::manager_server_name;
+use crate::link::{self, RedialError, Transport};
 use crate::tls::TlsError;
 use crate::watched_stream::WatchedStream;
 
@@ -51,6 +54,11 @@ impl fmt::Display for Unreachable {
 }
 
 impl std::error::Error for Unreachable {}
+
+async fn dial_one(address: &str, config: Arc<ClientConfig>) -> io::Result<TlsStream<WatchedStream>> {
+    let name = ServerName::try_from(manager_server_name(None)).expect("a unit is a DNS label");
+    handshake(address, name, config, PER_ADDRESS_TIMEOUT).await
+}
 
 impl OperatorDialler {
     /// `managers` holds `host:port` addresses in the order in which they are tried.
@@ -93,6 +101,11 @@ impl OperatorDialler {
     }
 
     pub async fn connect(&self) -> Result<Channel, Unreachable> {
+        self.connect_with(None).await
+    }
+
+    /// With `patience`, calls outlast an outage of that length, if the manager supports links.
+    pub async fn connect_with(&self, patience: Option<Duration>) -> Result<Channel, Unreachable> {
         let (dialler, has_dialled) = (self.clone(), AtomicBool::new(false));
         let connector = tower::service_fn(move |_: Uri| {
             let (dialler, is_reconnection) = (dialler.clone(), has_dialled.swap(true, Ordering::Relaxed));
@@ -100,7 +113,11 @@ impl OperatorDialler {
                 if is_reconnection {
                     dialler.refresh_credentials().await;
                 }
-                dialler.dial().await.map(TokioIo::new)
+                let stream = match patience {
+                    Some(patience) => link::on_link_thread(dialler.open_link(patience)).await?,
+                    None => Box::new(dialler.dial(dialler.config.load_full()).await?),
+                };
+                Ok::<_, Unreachable>(TokioIo::new(stream))
             }
         });
         let endpoint = endpoint(Uri::from_static("http://managers"));
@@ -125,11 +142,53 @@ impl OperatorDialler {
         }
     }
 
-    async fn dial(&self) -> Result<TlsStream<WatchedStream>, Unreachable> {
+    async fn open_link(self, patience: Duration) -> Result<Transport, Unreachable> {
+        let stream = self.dial(self.link_config()).await?;
+        if stream.get_ref().1.alpn_protocol() != Some(link::ALPN) {
+            return Ok(Box::new(stream));
+        }
+        // A DNS name may stand for several managers.
+        let name = self.managers().swap_remove(0);
+        let address = stream.get_ref().0.peer_address().map_or(name, |it| it.to_string());
+        Ok(link::open(Box::new(stream), patience, move || self.clone().redial(address.clone())))
+    }
+
+    fn link_config(&self) -> Arc<ClientConfig> {
+        let mut config = ClientConfig::clone(&self.config.load());
+        config.alpn_protocols.insert(0, link::ALPN.to_vec());
+        Arc::new(config)
+    }
+
+    /// Tries the other managers too, so that the loss of one delays a command no longer than without a link.
+    async fn redial(self, address: String) -> Result<Transport, RedialError> {
+        let mut others = JoinSet::new();
+        for other in self.managers().into_iter().skip(1) {
+            let config = self.config.load_full();
+            // A later response may only mean that the network has come back meanwhile.
+            others.spawn(timeout(PER_ADDRESS_TIMEOUT / 3, async move {
+                dial_one(&other, config).await.map(|_| other)
+            }));
+        }
+        let mut result = dial_one(&address, self.link_config()).await;
+        if result.is_ok() && self.refresh.is_some() {
+            self.refresh_credentials().await;
+            result = dial_one(&address, self.link_config()).await;
+        }
+        match result {
+            Ok(stream) => Ok(Box::new(watched(stream))),
+            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Err(RedialError::Refused),
+            Err(_) => {
+                let other = others.join_all().await.into_iter().flatten().flatten().next();
+                self.move_to_front(&other.ok_or(RedialError::Unreachable)?);
+                Err(RedialError::Gone)
+            }
+        }
+    }
+
+    async fn dial(&self, config: Arc<ClientConfig>) -> Result<TlsStream<WatchedStream>, Unreachable> {
         let mut tried = Vec::new();
         for address in self.managers() {
-            let name = ServerName::try_from(manager_server_name(None)).expect("a unit is a DNS label");
-            match handshake(&address, name, self.config.load_full(), PER_ADDRESS_TIMEOUT).await {
+            match dial_one(&address, Arc::clone(&config)).await {
                 Ok(stream) => {
                     self.move_to_front(&address);
                     return Ok(watched(stream));

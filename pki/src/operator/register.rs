@@ -45,6 +45,8 @@ pub struct Registration {
     pub credentials: OperatorCredentials,
     /// The managers' addresses as `host:port`.
     pub managers: Vec<String>,
+    /// Empty unless a reusable token expires soon.
+    pub expiry_warning: String,
 }
 
 /// Generates a key and exchanges the token for credentials at the first reachable manager (`HOST[:PORT]`); after a
@@ -144,7 +146,7 @@ pub(super) fn build_registration(
     let credentials = created.map_err(|error| RegisterError::InvalidResponse(error.into()))?;
     // Building a TLS configuration fails if the issued certificate does not match the private key.
     operator_tls_config(&credentials).map_err(|error| RegisterError::InvalidResponse(error.into()))?;
-    Ok(Registration { credentials, managers: issued.managers })
+    Ok(Registration { credentials, managers: issued.managers, expiry_warning: issued.expiry_warning })
 }
 
 /// Fetches the root certificates and manager addresses over a verified channel. Returns `None` if the call fails.

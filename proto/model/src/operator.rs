@@ -222,6 +222,21 @@ impl OperatorAccount {
         (self.registration.is_some() || self.token.is_some()) && !self.is_expired(now)
     }
 
+    /// Returns a warning during the last two weeks of a token that was used in the last 35 days, which covers monthly
+    /// jobs. A token that was created with less than two weeks is meant to be temporary.
+    pub fn expiry_warning(&self, now: Timestamp) -> Option<String> {
+        let (token, day) = (self.token.as_ref()?, Duration::from_hours(24));
+        let end = token.expires_at.filter(|it| *it > now && it.since(self.created_at) > 14 * day)?;
+        (end.since(now) <= 14 * day && now.since(token.last_used_at?) <= 35 * day).then(|| {
+            let days = end.since(now).as_secs().div_ceil(day.as_secs());
+            format!(
+                "the token {} expires within {days} {}",
+                self.name,
+                if days == 1 { "day" } else { "days" }
+            )
+        })
+    }
+
     /// Whether the account's tokens and certificates have all expired at `now`.
     pub fn is_expired(&self, now: Timestamp) -> bool {
         let invited = self.invitation.as_ref().is_some_and(|invitation| invitation.expires_at > now);

@@ -12,6 +12,25 @@ use crate::output::{Format, Row, print};
 
 /// Prints one line per finding. Fails if a check failed or the node is unreachable.
 pub async fn run(client: &Client, format: &Format) -> Result<()> {
+    if client.is_remote() {
+        let mut findings = check_cluster(client).await;
+        let advice = "for a host's kernel, firewall and installation: swarmctl -H ssh://HOST cluster doctor";
+        let is_healthy = |it: &v1::Node| {
+            it.state() == v1::NodeState::Ready
+                && it.state_message.is_empty()
+                && check_conditions(it).next().is_none()
+        };
+        for node in client.list_nodes().await.unwrap_or_default().into_iter().filter(is_healthy) {
+            findings.push(new_finding(
+                "nodes",
+                Fine,
+                &format!("{} reports no failed health check", hostname(&node)),
+                "",
+            ));
+        }
+        eprintln!("note: {advice}");
+        return report_findings(&findings, format);
+    }
     let mut findings =
         client.local("cluster doctor")?.examine(v1::ExamineRequest {}).await?.into_inner().findings;
     let local = client.local("cluster doctor")?.status(v1::LocalStatusRequest {}).await?.into_inner();

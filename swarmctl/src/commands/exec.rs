@@ -10,6 +10,7 @@ use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
 
 use swarm_model::empty_values::{self, unsets_variable};
+use swarm_pki::link;
 use swarm_proto::task_stream::Window;
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
@@ -22,7 +23,7 @@ use tonic::Streaming;
 use crate::cli::{AttachArgs, ExecArgs};
 use crate::client::Client;
 use crate::detach_keys::DetachKeys;
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, FailureCode, Result};
 use crate::older_managers::has_format;
 use crate::task_stream::{TaskSender, disconnected_error, new_request_stream, send_to_task};
 pub use await_task::{await_replica, await_task};
@@ -62,7 +63,25 @@ struct SessionOptions {
 
 pub async fn exec(client: &Client, args: ExecArgs) -> Result<ExitCode> {
     let (inbound, outbound, options) = start_command(client, args).await?;
-    Ok(run_session(inbound, outbound, options).await?.exit_code())
+    Ok(run_session(inbound, outbound, options).await.map_err(explain_lost_link)?.exit_code())
+}
+
+/// Lets the manager tell the loss of this client's link from its exit.
+fn identified<T>(messages: T) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(messages);
+    if let Ok(tag) = link::client_tag().to_string().parse() {
+        request.metadata_mut().insert(link::CLIENT_HEADER, tag);
+    }
+    request
+}
+
+pub fn explain_lost_link(failure: Failure) -> Failure {
+    if !link::was_lost() {
+        return failure;
+    }
+    Failure::new(FailureCode::Unreachable, "lost the connection to the cluster; the command still runs, unless it needs more input")
+.cause("no manager could be reached for over a minute, so the rest of the output and the exit code are unknown")
+.hint("check the command's result before you repeat it: swarmctl top TASK")
 }
 
 /// Returns as soon as the command has started, and leaves it running.
@@ -102,7 +121,7 @@ async fn start_command(
     let command = v1::ExecCommand { args: command, env, user, workdir, stdin: interactive, terminal };
     let begin = v1::BeginTaskStream { task, what: Some(What::Exec(command)) };
     let (outbound, queue) = new_request_stream(begin).await;
-    let inbound = client.task_streams().exec(queue).await?.into_inner();
+    let inbound = client.task_streams().exec(identified(queue)).await?.into_inner();
     Ok((inbound, outbound, SessionOptions { forward_stdin: interactive, detach_keys }))
 }
 
@@ -113,19 +132,21 @@ pub fn is_on_terminal() -> bool {
 
 pub async fn attach(client: &Client, args: AttachArgs) -> Result<ExitCode> {
     let AttachArgs { no_stdin, detach_keys, task } = args;
-    Ok(attach_to(client, task, !no_stdin, detach_keys).await?.exit_code())
+    Ok(attach_to(client, task, v1::AttachCommand { stdin: !no_stdin, ..Default::default() }, detach_keys)
+        .await?
+        .exit_code())
 }
 
 pub async fn attach_to(
     client: &Client,
     task: String,
-    forward_stdin: bool,
+    command: v1::AttachCommand,
     detach_keys: DetachKeys,
 ) -> Result<SessionOutcome> {
-    let command = v1::AttachCommand { stdin: forward_stdin, terminal: window_size() };
+    let (forward_stdin, command) = (command.stdin, v1::AttachCommand { terminal: window_size(), ..command });
     let begin = v1::BeginTaskStream { task, what: Some(What::Attach(command)) };
     let (outbound, queue) = new_request_stream(begin).await;
-    let inbound = client.task_streams().attach(queue).await?.into_inner();
+    let inbound = client.task_streams().attach(identified(queue)).await?.into_inner();
     run_session(inbound, outbound, SessionOptions { forward_stdin, detach_keys }).await
 }
 

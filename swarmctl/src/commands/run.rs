@@ -7,6 +7,7 @@ use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use swarm_pki::link;
 use swarm_proto::v1;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_stream::StreamExt;
@@ -90,6 +91,10 @@ pub async fn run_once(client: &Client, mut spec: v1::ServiceSpec, args: &RunOpti
         Ok(Some(SessionOutcome::Rejected(_)) | None) => follow_logs(client, &service.id, args, signals).await,
         Err(failure) => Err(failure),
     };
+    if outcome.is_err() && link::was_lost() {
+        let hint = format!("swarmctl service logs {name}; when it has ended: swarmctl service rm {name}");
+        return outcome.map_err(|failure| exec::explain_lost_link(failure).hint(hint));
+    }
     // A container that still runs, e.g. after a signal, must not outlive the command.
     if !(args.keeps_container && await_exit(client, &service.id).await) {
         remove(client, &service.id, &name).await;
@@ -138,7 +143,8 @@ async fn attach_when_running(
         }
     };
     drop(events);
-    match exec::attach_to(client, task.clone(), args.interactive, args.detach_keys.clone()).await {
+    let command = v1::AttachCommand { stdin: args.interactive, owns_task: true, terminal: None };
+    match exec::attach_to(client, task.clone(), command, args.detach_keys.clone()).await {
         Ok(outcome) => Ok(Some(outcome)),
         Err(failure) => {
             let task = client.tasks().get(v1::GetTaskRequest { task }).await?.into_inner();
@@ -237,6 +243,7 @@ async fn drain_logs(logs: &mut tonic::Streaming<v1::LogEntry>) -> Result<()> {
         match tokio::time::timeout(LOG_DRAIN_TIMEOUT, logs.next()).await {
             Ok(Some(entry)) => print(&entry?)?,
             Ok(None) => return Ok(()),
+            Err(_) if link::is_stalled() => {}
             Err(_) => {
                 return Err(Failure::failed("the container exited, but its output is incomplete").cause(
                     format!(

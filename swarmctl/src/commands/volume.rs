@@ -106,8 +106,11 @@ pub(super) async fn get(client: &Client, name: &str) -> Result<v1::Volume> {
 
 /// Lists all volumes by name, including those that only their nodes track, e.g. per-replica volumes.
 async fn list_all(client: &Client) -> Result<Vec<v1::Volume>> {
-    let mut volumes = client.list_volumes().await?;
-    match client.volumes().list_unregistered(v1::ListVolumesRequest {}).await {
+    let mut api = client.volumes();
+    let (volumes, unregistered) =
+        tokio::join!(client.list_volumes(), api.list_unregistered(v1::ListVolumesRequest {}));
+    let mut volumes = volumes?;
+    match unregistered {
         // An older manager or leader does not support this call.
         Err(status)
             if matches!(

@@ -14,7 +14,7 @@ use super::{colocated_members, preview, seed_volumes, up_options};
 use crate::cli::DeployArgs;
 use crate::client::Client;
 use crate::containers::startup::{self, StartGoal, Startup};
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, FailureCode, Result};
 use crate::services::reruns::Reruns;
 
 /// How a deployment treats unchanged services that have completed.
@@ -134,7 +134,7 @@ async fn start_containers(
         return Ok(());
     }
     let goal = StartGoal { services: names, until_healthy: args.wait_anyway, ..StartGoal::default() };
-    startup.finish(client, &name, &goal, timeout).await
+    startup.finish(client, &name, &goal, timeout).await.map_err(|it| explain_disconnect(it, "continues"))
 }
 
 /// Deploys, and follows the rollout until its result is known.
@@ -146,7 +146,7 @@ async fn roll_out(
     exited: ExitedServicePolicy,
     started: Instant,
 ) -> Result<()> {
-    let PreparedDeployment { request, current, changes, monitored_services, .. } = prepared;
+    let PreparedDeployment { request, current, changes, monitored_services, planned_from, .. } = prepared;
     let requested = request.spec.clone().unwrap_or_default().services;
     let supersedes_previous =
         current.as_ref().is_some_and(|stack| stack.state() == v1::stack::State::Deploying);
@@ -156,7 +156,10 @@ async fn roll_out(
     let until = if monitored_services.iter().any(is_awaited) { FollowUntil::MonitoringDone } else { until };
     let reruns = match exited {
         ExitedServicePolicy::Rerun => {
-            Reruns::plan(client, request, current.as_ref(), changes).await?.start(client, wait.quiet).await?
+            Reruns::plan(planned_from, request, current.as_ref(), changes)
+                .await?
+                .start(client, wait.quiet)
+                .await?
         }
         ExitedServicePolicy::Keep => Reruns::default(),
     };
@@ -168,13 +171,25 @@ async fn roll_out(
         until,
     };
     let follow = progress::follow(client, stack, &requested, &rollout, started, wait);
-    reruns.wait_with_rollout(client, follow, &requested, wait).await
+    reruns
+        .wait_with_rollout(client, follow, &requested, wait)
+        .await
+        .map_err(|it| explain_disconnect(it, "continues"))
+}
+
+/// Says what becomes of a deployment whose request was sent, if the cluster is out of reach.
+fn explain_disconnect(failure: Failure, state: &str) -> Failure {
+    match failure.code {
+        FailureCode::Unreachable => failure
+            .hint(format!("the deployment {state} in the cluster; to see its result: swarmctl stack ls")),
+        _ => failure,
+    }
 }
 
 /// Converts the error of a deployment. The managers abort it if the stack has changed since the dry run.
 fn deployment_failure(status: tonic::Status) -> Failure {
     if status.code() != tonic::Code::Aborted {
-        return status.into();
+        return explain_disconnect(status.into(), "may have started");
     }
     Failure::failed("the stack changed while this deployment was prepared, so the deployment was not applied")
         .cause("another command may be deploying the same stack")

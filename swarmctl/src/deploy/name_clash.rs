@@ -11,6 +11,7 @@ use swarm_model::{Stack, SystemFields};
 use swarm_proto::v1;
 
 use crate::client::Client;
+use crate::config_directory::host_names;
 use crate::failure::{Failure, Result};
 
 /// Returns the stack's origin (`HOST:FILE` of its first deployment). Fails if another project has the name.
@@ -28,8 +29,8 @@ pub async fn check_origin(
         let is_ours = labels.get(Stack::LABEL) == Some(&project.project_name);
         labels.origin().filter(|_| is_ours)
     });
-    let host = rustix::system::uname();
-    let local_origin = format!("{}:{}", host.nodename().to_string_lossy(), project.file);
+    let own: Vec<_> = host_names().iter().map(|host| format!("{host}:{}", project.file)).collect();
+    let local_origin = origin.filter(|it| own.contains(it)).unwrap_or(&own[0]).clone();
     // A stack that a runner deployed under its host name keeps that origin.
     let in_repository = repository_origin(&project.file, |name| std::env::var(name).ok());
     let local_origin = in_repository.filter(|_| origin != Some(&local_origin)).unwrap_or(local_origin);

@@ -44,6 +44,8 @@ pub struct PreparedDeployment {
     pub data_copy: Option<DataCopy>,
     /// Release these once the request has been sent, or has failed.
     pub holds: MountHolds,
+    /// Has the lists from which the deployment was planned.
+    pub planned_from: Client,
 }
 
 /// A project as a stack whose images are not built yet, and the volumes that the translation assumed.
@@ -65,6 +67,7 @@ pub async fn prepare(
 ) -> Result<PreparedDeployment> {
     let project = open_for_deployment(client, stack_args, services).await?;
     let current_preview = preview::check(client, &project).await?;
+    let (live, client) = (client, &read_cluster(client).await);
     let mut volumes = seed_volumes::list_volumes(client).await?;
     let (mut stack, host_paths) =
         project_paths::translate(client, &project, &mut volumes, stack_args).await?;
@@ -86,19 +89,43 @@ pub async fn prepare(
         BuildPurpose::Plan(_) => Reservation::default(),
         BuildPurpose::Deployment | BuildPurpose::Store => {
             let source = stack_args.preview.copy_data_from.as_deref();
-            Reservation::new(client, &project, current_preview, source).await?
+            Reservation::new(live, &project, current_preview, source).await?
         }
     };
+    // The snapshot stays in use only if no step before the deployment changes the cluster or takes long.
+    let is_quick = project.preview.is_none()
+        && host_paths.conversion.mounts.is_empty()
+        && stack.services.values().all(|it| it.build.is_none());
+    let client = if is_quick { client } else { live };
     let mut holds = MountHolds::default();
     let translation = Translation { project, stack, host_paths, volumes, holds: &mut holds };
     let copy_source = reservation.copy_source.as_deref();
     let prepared =
         build_and_plan(client, stack_args, services, translation, copy_source, purpose, quiet).await;
     if prepared.is_err() {
-        holds.release(client).await;
-        reservation.cancel(client).await;
+        holds.release(live).await;
+        reservation.cancel(live).await;
     }
     prepared
+}
+
+/// Fetches in one round trip what a deployment is planned from. The step that needs a list reports its error.
+async fn read_cluster(client: &Client) -> Client {
+    let it = client.snapshot();
+    let operators = async {
+        if it.role() == swarm_model::OperatorRole::Admin {
+            drop(it.list_operators().await)
+        }
+    };
+    let _ = tokio::join!(
+        it.get_cluster(),
+        it.list_nodes(),
+        it.list_services(),
+        it.list_stacks(),
+        it.list_volumes(),
+        operators
+    );
+    it
 }
 
 async fn build_and_plan(
@@ -141,7 +168,8 @@ async fn build_and_plan(
     let spec = request.spec.as_ref().expect("it was just put there");
     let mut volume_seeds =
         seed_volumes::find_volume_seeds(client, &workspace, &stack, spec, &volumes).await?;
-    let edits = seed_volumes::find_local_changes(client, &workspace, &stack, &volumes, &volume_seeds).await?;
+    let edits =
+        seed_volumes::find_local_changes(&client.live(), &workspace, &stack, &volumes, &volume_seeds).await?;
     let data_copy = match copy_source {
         Some(source) => Some(DataCopy::plan(client, source, &stack, spec, &volumes).await?),
         None => None,
@@ -171,6 +199,7 @@ async fn build_and_plan(
         preview: project.preview,
         data_copy,
         holds: std::mem::take(holds),
+        planned_from: client.clone(),
     })
 }
 

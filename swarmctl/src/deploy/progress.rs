@@ -68,8 +68,12 @@ pub async fn follow(
         );
         return Ok(());
     };
+    let client = &client.snapshot();
+    let _ =
+        tokio::join!(client.list_services(), client.get_cluster(), client.get_proxy(), client.list_nodes());
     let services = services_of(client, &stack).await?;
-    check_health(client, &stack, &services).await?;
+    let checks = services.chunks(1).map(|service| check_health(client, &stack, service));
+    futures_util::future::try_join_all(checks).await?;
     let is_unchanged = |service: &&v1::Service| {
         let name = service.name();
         requested.iter().any(|it| it.name == name) && rollout.changes.iter().all(|it| it.name != name)
@@ -80,7 +84,7 @@ pub async fn follow(
     require_auth_services(client, &services).await?;
     warn_of_port_conflicts(client, &services).await?;
     if stack.preview.is_some() {
-        return preview::report_serving(client, &stack, &services, started, wait).await;
+        return preview::report_serving(&client.live(), &stack, &services, started, wait).await;
     }
     let urls = RouteUrls::check(client, &services).await?;
     if rollout.until == FollowUntil::MonitoringDone && !requested.is_empty() {
@@ -136,8 +140,7 @@ pub async fn await_rollout(
 }
 
 async fn services_of(client: &Client, stack: &v1::Stack) -> Result<Vec<v1::Service>> {
-    let response = client.retry(|| async { client.services().list(v1::ListServicesRequest {}).await });
-    let mut services = response.await?.into_inner().services;
+    let mut services = client.snapshot().list_services().await?;
     services.retain(|it| it.spec.as_ref().is_some_and(|spec| stack.services.contains(&spec.name)));
     Ok(services)
 }

@@ -232,7 +232,7 @@ fn open_origin_project(args: &ProjectArgs, specs: &mut Vec<v1::ServiceSpec>) -> 
 /// The Compose file from which the service's stack was first deployed, if that was on this machine.
 fn origin_file(spec: &v1::ServiceSpec) -> Option<&Path> {
     let (host, file) = spec.labels.origin()?.split_once(':')?;
-    (host == rustix::system::uname().nodename().to_string_lossy()).then(|| Path::new(file))
+    crate::config_directory::host_names().iter().any(|it| it == host).then(|| Path::new(file))
 }
 
 fn is_deployed_from_here(spec: &v1::ServiceSpec) -> bool {

@@ -71,8 +71,8 @@ pub struct Workspace {
 
 impl Workspace {
     pub fn new(project: &Project, merge_local_files: bool) -> Self {
-        let host = rustix::system::uname();
-        let digest = Sha256::digest(format!("{}:{}", host.nodename().to_string_lossy(), project.directory));
+        let digest =
+            Sha256::digest(format!("{}:{}", crate::config_directory::host_names()[0], project.directory));
         let location_hash =
             digest.iter().take(8).fold(0, |location_hash, byte| location_hash << 8 | u64::from(*byte));
         Self {
@@ -120,7 +120,7 @@ pub async fn await_deletions(client: &Client, stack: &cluster::Stack, existing: 
     let is_new = |name: &String| stack.volumes.contains_key(name) && !existing.contains_key(name);
     let deadline = Instant::now() + DELETION_TIMEOUT;
     while stack.volumes.keys().any(is_new) && Instant::now() < deadline {
-        let volumes = client.list_volumes().await?;
+        let volumes = client.live().list_volumes().await?;
         if !volumes.iter().any(|volume| {
             volume.removed
                 && is_new(&volume.name)

@@ -25,8 +25,7 @@ impl ProxyNodes {
         if !has_format_14(client).await? {
             return Ok(Self::default());
         }
-        let response = client.retry(|| async { client.clusters().get_proxy(v1::GetProxyRequest {}).await });
-        let v1::ProxyStatus { options, nodes } = response.await?.into_inner();
+        let v1::ProxyStatus { options, nodes } = client.snapshot().get_proxy().await?;
         Ok(Self { options: options.and_then(|it| it.try_into().ok()).unwrap_or_default(), nodes })
     }
 

@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
+use swarm_pki::link::{self, RedialError, Transport};
 use swarm_proto::v1;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader, Join};
-use tokio::process::{ChildStdin, ChildStdout};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tonic::transport::{Channel, Endpoint, Uri};
 
 use super::{Destination, LOGIN_TIMEOUT, MAX_OUTPUT_BYTES, connection, errors, remote_command};
@@ -16,17 +16,25 @@ use crate::failure::{Failure, FailureCode, Result};
 
 /// The marker that the relay prints when it is ready. Shell startup files may print other text before it.
 const READY_MARKER: &str = "swarmctl-relay-1\n";
+/// The relay prints this before [`READY_MARKER`] if its daemon supports links.
+const LINK_MARKER: &str = "swarmctl-link-1\n";
+/// The exit code of `ssh` for its own errors.
+const SSH_FAILURE: i32 = 255;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pings detect a daemon that hangs behind a working SSH connection.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 
-type Stream = Join<BufReader<ChildStdout>, ChildStdin>;
+struct Relay {
+    stream: Transport,
+    has_links: bool,
+}
 
 /// Connects to the first host on which `dial-stdio` starts. Clones share the host list and its order.
 #[derive(Debug, Clone)]
 pub struct Tunnel {
     hosts: Arc<Mutex<Vec<Destination>>>,
     relay_command: Vec<String>,
+    patience: Option<Duration>,
 }
 
 impl Tunnel {
@@ -44,7 +52,13 @@ impl Tunnel {
         Self {
             hosts: Arc::new(Mutex::new(hosts)),
             relay_command: relay.iter().map(|&word| word.to_owned()).collect(),
+            patience: None,
         }
+    }
+
+    /// Makes calls outlast an outage of this length.
+    pub fn with_patience(self, patience: Option<Duration>) -> Self {
+        Self { patience, ..self }
     }
 
     /// Returns the hosts, starting with the one that was connected last.
@@ -58,12 +72,12 @@ impl Tunnel {
 
     /// Starts a relay and returns a channel. After a lost connection, the channel reconnects on the next call.
     pub async fn connect(&self) -> Result<Channel> {
-        let mut first = Some(self.dial().await?);
+        let mut first = Some(self.clone().open().await?);
         let tunnel = self.clone();
         let connector = tower::service_fn(move |_: Uri| {
             let (first, tunnel) = (first.take(), tunnel.clone());
             async move {
-                let stream = if let Some(stream) = first { Ok(stream) } else { tunnel.dial().await };
+                let stream = if let Some(stream) = first { Ok(stream) } else { tunnel.open().await };
                 stream.map(TokioIo::new).map_err(|failure| failure.to_one_line())
             }
         });
@@ -71,12 +85,30 @@ impl Tunnel {
         Ok(endpoint.keep_alive_timeout(LOGIN_TIMEOUT).connect_with_connector_lazy(connector))
     }
 
-    async fn dial(&self) -> Result<Stream> {
+    async fn open(self) -> Result<Transport> {
+        let Some(patience) = self.patience else { return Ok(self.dial().await?.stream) };
+        link::on_link_thread(async move {
+            let Relay { stream, has_links } = self.dial().await?;
+            Ok(if has_links { link::open(stream, patience, move || self.clone().redial()) } else { stream })
+        })
+        .await
+    }
+
+    async fn redial(self) -> std::result::Result<Transport, RedialError> {
+        let mut exit_code = None;
+        match self.dial_host(&self.hosts()[0], &mut exit_code).await {
+            Ok(relay) => Ok(relay.stream),
+            Err(_) if exit_code.is_some_and(|it| it != SSH_FAILURE) => Err(RedialError::Gone),
+            Err(_) => Err(RedialError::Unreachable),
+        }
+    }
+
+    async fn dial(&self) -> Result<Relay> {
         let mut failures = Vec::new();
         let mut hosts = self.hosts();
         hosts.sort_by_cached_key(connection::is_delayed);
         for host in hosts {
-            match tokio::time::timeout(LOGIN_TIMEOUT, self.dial_host(&host)).await {
+            match tokio::time::timeout(LOGIN_TIMEOUT, self.dial_host(&host, &mut None)).await {
                 Ok(Ok(stream)) => {
                     self.lock().sort_by_key(|other| *other != host);
                     return Ok(stream);
@@ -95,7 +127,7 @@ impl Tunnel {
         Err(failure)
     }
 
-    async fn dial_host(&self, host: &Destination) -> Result<Stream> {
+    async fn dial_host(&self, host: &Destination, exit_code: &mut Option<i32>) -> Result<Relay> {
         let relay: Vec<&str> = self.relay_command.iter().map(String::as_str).collect();
         let mut child = super::start_session(host, &relay, Stdio::piped()).await?;
         let stderr = tokio::spawn(super::read_output(child.stderr.take()));
@@ -106,11 +138,16 @@ impl Tunnel {
         while stdout.read_until(b'\n', &mut start).await? > 0 {
             if start.ends_with(READY_MARKER.as_bytes()) {
                 tokio::spawn(async move { child.wait().await });
-                return Ok(tokio::io::join(stdout.into_inner(), stdin));
+                let has_links = start.ends_with([LINK_MARKER, READY_MARKER].concat().as_bytes());
+                return Ok(Relay {
+                    stream: Box::new(tokio::io::join(stdout.into_inner(), stdin)),
+                    has_links,
+                });
             }
         }
         drop((stdin, stdout));
         let code = child.wait().await?.code();
+        *exit_code = code;
         let stdout = String::from_utf8_lossy(&start);
         if code == Some(FailureCode::Usage as i32) && remote_command::own_output(&stdout).is_some() {
             return Err(Failure::failed(format!(
@@ -140,8 +177,14 @@ pub async fn relay(daemon: Channel, socket: &Path, manager_of: Option<&str>) -> 
             );
         }
     }
+    let probe = link::is_supported(Box::new(tokio::net::UnixStream::connect(socket).await?));
+    let markers = [
+        if tokio::time::timeout(STATUS_TIMEOUT, probe).await == Ok(true) { LINK_MARKER } else { "" },
+        READY_MARKER,
+    ]
+    .concat();
     let (from_daemon, mut to_daemon) = tokio::net::UnixStream::connect(socket).await?.into_split();
-    let mut output = READY_MARKER.as_bytes().chain(from_daemon);
+    let mut output = markers.as_bytes().chain(from_daemon);
     let (mut stdin, mut stdout) = (tokio::io::stdin(), tokio::io::stdout());
     tokio::select! {
         copied = tokio::io::copy(&mut stdin, &mut to_daemon) => copied?,

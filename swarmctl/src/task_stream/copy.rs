@@ -167,7 +167,7 @@ pub async fn open_stream(client: &Client, task: &str, what: What) -> Result<Copy
     Ok(CopyStream {
         outbound,
         inbound,
-        flow_window: Window::default(),
+        flow_window: Window::for_archive(),
         stderr: String::new(),
         trash: Vec::new(),
         stored_copy: None,

@@ -1,5 +1,6 @@
 //! Tests operators on a machine without `swarmd`: contexts, roles and the audit trail.
 
+mod lost_link;
 mod tokens;
 
 use std::process::Stdio;
@@ -52,6 +53,7 @@ fn remote_operators_are_limited_to_their_role() {
     deployer.ok(&create);
     reader.ok("service ls");
     reader.ok("service logs web");
+    assert!(admin.ctl("cluster doctor").stdout.contains("all 1 ready"));
     deployer.fails("cluster join-token worker", 5, "you are dora (deployer)");
     deployer.fails("node update --availability drain node-1", 5, "requires the admin role");
     deployer.fails("cluster leave", 64, "must be run locally on the node");

@@ -1,4 +1,5 @@
 //! Problems with a node's identity: a second machine has it, its host was reinstalled, or its certificate has expired.
+//! Also notices about tokens that expire soon.
 
 use std::collections::BTreeSet;
 
@@ -105,4 +106,27 @@ pub(super) fn removal_remedy(view: &LeaderView<'_>, overview: &NodeOverview, has
         (false, _) => "",
     };
     Remedy::on_any_host(format!("swarmctl node rm {force}{name}")).with_caution(caution)
+}
+
+pub(super) fn token_notices(view: &LeaderView<'_>, now: Timestamp) -> Vec<Problem> {
+    let notice = |account: &swarm_model::OperatorAccount| {
+        let subject = Subject {
+            kind: ObjectKind::Cluster,
+            id: view.store.cluster()?.id.to_string(),
+            name: "cluster".to_owned(),
+        };
+        let problem = Problem::new(
+            format!("token {}", account.id),
+            subject,
+            "token expires soon",
+            now,
+            account.expiry_warning(now)?,
+        );
+        Some(Problem {
+            is_warning: true,
+            remedies: vec![Remedy::on_any_host("swarmctl token ls")],
+            ..problem
+        })
+    };
+    view.store.operators().accounts().filter_map(|it| notice(it)).collect()
 }

@@ -30,6 +30,8 @@ pub async fn run(client: &Client, project: &ProjectArgs, mut args: ComposePsArgs
     {
         return Err(Failure::usage(format!("unknown filter {key}")).hint("the supported filter is status"));
     }
+    let client = &client.snapshot();
+    let _ = tokio::join!(client.list_volumes(), client.list_services(), client.list_tasks());
     let mut deployed = DeployedServices::find(client, project, &args.services).await?;
     if args.services.is_empty() && args.orphans {
         deployed.select_all();

@@ -233,10 +233,7 @@ pub async fn all_volumes(client: &Client) -> Result<Vec<v1::Volume>> {
 /// Returns the volumes that services mount, that have data on a node and that have no schedule, except those of
 /// previews. The result only adds a note to `status`, so it is empty if the managers do not respond.
 pub async fn unscheduled_volumes(client: &Client) -> Vec<String> {
-    let lists = async {
-        let stacks = client.stacks().list(v1::ListStacksRequest {}).await.ok()?.into_inner().stacks;
-        Some((stacks, list_all(client).await.ok()?))
-    };
+    let lists = async { tokio::try_join!(client.list_stacks(), list_all(client)).ok() };
     let Ok(Some((stacks, mut volumes))) = tokio::time::timeout(NOTE_TIMEOUT, lists).await else {
         return Vec::new();
     };

@@ -24,7 +24,7 @@ pub async fn is_from_ci(
     draft: &Stack,
     volumes: &Volumes,
 ) -> Result<Option<bool>> {
-    let stacks = client.stacks().list(v1::ListStacksRequest {}).await?.into_inner().stacks;
+    let stacks = client.list_stacks().await?;
     let stack = stacks.into_iter().find(|it| it.name == name && it.state() != v1::stack::State::Removing);
     let mut written = draft
         .project_paths

@@ -11,7 +11,7 @@ use swarm_proto::v1;
 
 use crate::client::Client;
 use crate::deploy::seed_volumes::Volumes;
-use crate::failure::Result;
+use crate::failure::{FailureCode, Result};
 use crate::local_node;
 
 #[derive(Debug, Default)]
@@ -30,17 +30,11 @@ pub struct ClusterSnapshot {
 
 impl ClusterSnapshot {
     pub async fn read(client: &Client, name: &str, stack: &Stack) -> Result<Self> {
-        let (settings, nodes, services, operators) = tokio::join!(
-            async { client.clusters().get(v1::GetClusterRequest {}).await },
-            async { client.nodes().list(v1::ListNodesRequest {}).await },
-            async { client.services().list(v1::ListServicesRequest {}).await },
-            async { client.operators().list(v1::ListOperatorsRequest {}).await },
-        );
-        let (settings, mut cluster) = (settings?.into_inner(), Self::default());
+        let (settings, mut cluster) = (client.get_cluster().await?, Self::default());
         cluster.format = settings.state_format.unwrap_or(0);
-        cluster.nodes = nodes?.into_inner().nodes;
-        match operators {
-            Err(status) if status.code() == tonic::Code::PermissionDenied => {}
+        cluster.nodes = client.list_nodes().await?;
+        match client.list_operators().await {
+            Err(failure) if failure.code == FailureCode::NotAllowed => {}
             operators => {
                 let includes = |scope: &v1::Scope| {
                     Scope { stacks: scope.stacks.clone(), ..Scope::default() }.allows_stack(name)
@@ -48,14 +42,14 @@ impl ClusterSnapshot {
                 let deploys = |it: &v1::Operator| {
                     it.role() == v1::OperatorRole::Deployer && it.scope.as_ref().is_none_or(includes)
                 };
-                let has_deployers = operators?.get_ref().operators.iter().any(deploys);
+                let has_deployers = operators?.iter().any(deploys);
                 cluster.allows_host_paths =
                     settings.state_format >= Some(14) && local_node::boot_id().is_some();
                 cluster.deployer_allowed_paths = has_deployers.then_some(settings.bind_paths);
             }
         }
         let names: BTreeSet<&str> = stack.services.values().map(|member| member.spec.name.as_str()).collect();
-        for v1::Service { id, spec, .. } in services?.into_inner().services {
+        for v1::Service { id, spec, .. } in client.list_services().await? {
             let spec = spec.filter(|spec| names.contains(spec.name.as_str()));
             let Some(spec) = spec.and_then(|spec| ServiceSpec::try_from(spec).ok()) else { continue };
             let is_bound = |mount: &Mount| mount.holds_data() && matches!(mount.kind, MountKind::Bind { .. });

@@ -189,3 +189,22 @@ fn removing_an_operator_revokes_every_secret_that_they_have_seen() {
     assert!(accounts.store.operators().removal(ci).is_some());
     accounts.rejects(UseToken::Secret([3; 32]), "revoked");
 }
+
+#[test]
+fn only_a_lasting_token_in_use_warns_in_its_last_two_weeks() {
+    // The lifetime, the last use and the present, in days.
+    for (lifetime, used, now, warns) in
+        [(90, 70, 75, false), (90, 70, 77, true), (90, 1, 77, false), (90, 80, 90, false), (7, 1, 2, false)]
+    {
+        let mut accounts = Accounts::new();
+        let (start, day) = (accounts.now, 24 * HOUR);
+        accounts.run(CreateToken { lifetime: Some(lifetime * day), ..token("ci", 1) }).unwrap();
+        accounts.now = start + used * day;
+        accounts.run(UseToken::Secret([1; 32])).unwrap();
+        assert_eq!(
+            accounts.get("ci").expiry_warning(start + now * day).is_some(),
+            warns,
+            "{lifetime} {used} {now}"
+        );
+    }
+}
