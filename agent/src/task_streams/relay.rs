@@ -175,11 +175,15 @@ impl Relay {
             (true, false, _) => return exit().await,
             (true, true, false) => UNUSED_INPUT_TIMEOUT,
             (true, true, true) => Duration::ZERO,
-            (false, true, true) => {
+            (false, true, is_truncated) => {
                 let _ = "HUP".parse().map(|hang_up| self.session.signal(hang_up));
+                if !is_truncated {
+                    // A command that ignores the signal keeps running, as under `nohup`.
+                    return timeout(UNUSED_INPUT_TIMEOUT, exit()).await.unwrap_or(());
+                }
                 EXIT_TIMEOUT
             }
-            (false, ..) => return,
+            (false, false, _) => return,
         };
         if timeout(limit, exit()).await.is_err() && self.session.signal(Signal::KILL).is_ok() {
             let _ = timeout(EXIT_TIMEOUT, exit()).await;

@@ -101,6 +101,7 @@ where
             }
             hello.is_resumed = true;
         }
+        WAS_LOST.fetch_or(pump.silence.end() + HEARTBEAT_INTERVAL >= patience, Ordering::Relaxed);
         pump.finish().await;
     });
     Box::new(application)

@@ -4,7 +4,7 @@
 //! A frame has the number of bytes taken (u64), the position of its data (u64), their length (u32) and the data.
 
 use std::io;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::{Buf, BufMut, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
@@ -28,6 +28,23 @@ pub struct Pump {
     application: DuplexStream,
     buffers: Buffers,
     pub heard_at: watch::Sender<Instant>,
+    pub silence: Silence,
+}
+
+/// Measured by the wall clock, which also runs while a laptop sleeps.
+#[derive(Default)]
+pub struct Silence {
+    since: Option<SystemTime>,
+    longest: Duration,
+}
+
+impl Silence {
+    /// Returns the longest silence so far.
+    pub fn end(&mut self) -> Duration {
+        let length = self.since.replace(SystemTime::now()).and_then(|it| it.elapsed().ok());
+        self.longest = self.longest.max(length.unwrap_or_default());
+        self.longest
+    }
 }
 
 #[derive(Default)]
@@ -52,7 +69,12 @@ impl Pump {
     pub fn new() -> (Self, DuplexStream) {
         let (application, theirs) = tokio::io::duplex(4 * FRAME_BYTES);
         (
-            Self { application, buffers: Buffers::default(), heard_at: watch::Sender::new(Instant::now()) },
+            Self {
+                application,
+                buffers: Buffers::default(),
+                silence: Silence::default(),
+                heard_at: watch::Sender::new(Instant::now()),
+            },
             theirs,
         )
     }
@@ -89,36 +111,37 @@ impl Pump {
                 }
             };
             tokio::select! {
-                read = reader.read_buf(&mut received) => {
-                    if read? == 0 {
-                        return if is_closing { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) };
-                    }
-                    silent_ticks = 0;
-                    self.heard_at.send_replace(Instant::now());
-                    if state.take_frames(&mut received)? {
-                        return Ok(());
-                    }
-                }
-                flushed = write, if !is_flushed => is_flushed = flushed?,
-                read = from_application.read_buf(&mut space), if room > 0 && !state.is_application_closed => {
-                    state.is_application_closed = read? == 0;
-                }
-                written = to_application.write(&state.incoming), if !state.incoming.is_empty() => {
-                    // An application that has gone needs no more data.
-                    let length = written.unwrap_or(state.incoming.len());
-                    state.incoming.advance(length);
-                    state.taken += length as u64;
-                }
-                _ = ticks.tick() => {
-                    (is_heartbeat_due, silent_ticks) = (true, silent_ticks + 1);
-                    if is_closing && is_flushed {
-                        return Ok(());
-                    }
-                    if silent_ticks > MAX_SILENT_TICKS {
-                        return Err(io::ErrorKind::TimedOut.into());
-                    }
-                }
-            }
+                            read = reader.read_buf(&mut received) => {
+                                if read? == 0 {
+                                    return if is_closing { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) };
+                                }
+                                silent_ticks = 0;
+                                self.heard_at.send_replace(Instant::now());
+            self.silence.end();
+                                if state.take_frames(&mut received)? {
+                                    return Ok(());
+                                }
+                            }
+                            flushed = write, if !is_flushed => is_flushed = flushed?,
+                            read = from_application.read_buf(&mut space), if room > 0 && !state.is_application_closed => {
+                                state.is_application_closed = read? == 0;
+                            }
+                            written = to_application.write(&state.incoming), if !state.incoming.is_empty() => {
+                                // An application that has gone needs no more data.
+                                let length = written.unwrap_or(state.incoming.len());
+                                state.incoming.advance(length);
+                                state.taken += length as u64;
+                            }
+                            _ = ticks.tick() => {
+                                (is_heartbeat_due, silent_ticks) = (true, silent_ticks + 1);
+                                if is_closing && is_flushed {
+                                    return Ok(());
+                                }
+                                if silent_ticks > MAX_SILENT_TICKS {
+                                    return Err(io::ErrorKind::TimedOut.into());
+                                }
+                            }
+                        }
         }
     }
 

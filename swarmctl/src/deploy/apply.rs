@@ -7,8 +7,8 @@ use swarm_proto::v1;
 use super::images::BuildPurpose;
 use super::prepare::{PreparedDeployment, prepare};
 use super::progress::{self, FollowUntil, Rollout};
-use super::project_paths::{fallback, remote};
-use super::seed_volumes::edits::copy_edits;
+use super::project_paths::{self, fallback, remote};
+use super::seed_volumes::edits::{confirm_deliveries, copy_edits};
 use super::summary::print_summary;
 use super::{colocated_members, preview, seed_volumes, up_options};
 use crate::cli::DeployArgs;
@@ -39,12 +39,13 @@ pub async fn deploy(
     let (changes, new_upload_volumes) =
         (prepared.changes.clone(), std::mem::take(&mut prepared.new_upload_volumes));
     let deployed = async {
-        copy_data(client, args, &mut prepared).await?;
+        let rejection = copy_data(client, args, &mut prepared).await?;
         if stack_args.project.mode.is_exact() || stack_args.up.no_start {
-            start_containers(client, args, &mut prepared).await
+            start_containers(client, args, &mut prepared).await?;
         } else {
-            roll_out(client, args, &mut prepared, until, exited, started).await
+            roll_out(client, args, &mut prepared, until, exited, started).await?;
         }
+        rejection.map_or(Ok(()), Err)
     };
     let deployed = deployed.await;
     prepared.holds.release(client).await;
@@ -59,19 +60,26 @@ pub async fn deploy(
     Ok(spec)
 }
 
-/// Prepares the volumes and the running tasks for the deployment.
-async fn copy_data(client: &Client, args: &DeployArgs, prepared: &mut PreparedDeployment) -> Result<()> {
+/// Prepares the volumes and the running tasks for the deployment. Returns the error for an edit that cannot be delivered,
+/// which must not keep exited services from running again.
+async fn copy_data(
+    client: &Client,
+    args: &DeployArgs,
+    prepared: &mut PreparedDeployment,
+) -> Result<Option<Failure>> {
     let (spec, quiet) = (prepared.request.spec.clone().unwrap_or_default(), args.wait.quiet);
     crate::published_ports::warn_of_unknown_addresses(client, &spec.services).await;
     seed_volumes::refill::hold_users(client, &prepared.volume_seeds, &mut prepared.holds).await?;
     seed_volumes::fill_volumes(client, &spec, std::mem::take(&mut prepared.volume_seeds), quiet).await?;
     let has_edits = prepared.edits.iter().any(|it| it.summary().is_some());
     let deliveries = copy_edits(client, std::mem::take(&mut prepared.edits), quiet).await?;
-    if prepared.changes.is_empty() {
-        let accepts_edits = args.stack_args.merge_local_files || has_edits || !prepared.is_unchanged;
-        prepared
-            .undelivered
-            .extend(remote::find_undelivered(client, &prepared.remote_paths, accepts_edits).await?);
+    let mut rejection = None;
+    if prepared.is_unchanged {
+        // A new checkout has new modification times, so a CI job cannot tell an edit from a change on the node.
+        let accepts_edits = args.stack_args.merge_local_files || has_edits || project_paths::is_ci_job();
+        let (paths, edit) = remote::find_undelivered(client, &prepared.remote_paths).await;
+        prepared.undelivered.extend(paths);
+        rejection = edit.filter(|_| !accepts_edits);
     }
     prepared.is_unchanged &= deliveries.is_empty();
     prepared.request.spec.get_or_insert_default().project.get_or_insert_default().deliveries = deliveries;
@@ -81,7 +89,7 @@ async fn copy_data(client: &Client, args: &DeployArgs, prepared: &mut PreparedDe
     up_options::set_stop_timeout(client, &args.stack_args.up, &prepared.changes).await?;
     let deployed_paths: Vec<_> = prepared.direct_paths.extract_if(.., |it| it.is_deployed).collect();
     fallback::store_files(client, &deployed_paths).await;
-    Ok(())
+    Ok(rejection)
 }
 
 /// Sends the request, unless the stack is as requested already.
@@ -111,6 +119,11 @@ async fn send(
     };
     prepared.holds.release(client).await;
     fallback::store_files(client, &prepared.direct_paths).await;
+    if let Some(project) = prepared.request.spec.as_ref().and_then(|it| it.project.as_ref()) {
+        confirm_deliveries(client, &project.deliveries)
+            .await
+            .map_err(|it| explain_disconnect(it, "continues"))?;
+    }
     Ok(stack)
 }
 

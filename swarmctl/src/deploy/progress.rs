@@ -105,7 +105,7 @@ pub async fn follow(
     if rollout.changes.is_empty() {
         let state = match rollout.undelivered {
             [] => "up to date".to_owned(),
-            paths => format!("deployed without the local changes in {}", paths.join(", ")),
+            paths => format!("deployed without any local changes in {}", paths.join(", ")),
         };
         eprintln!("{name} is {state}: {services}   {seconds:.1} s");
         return Ok(());

@@ -30,6 +30,7 @@ use crate::cli::StackSpecArgs;
 use crate::client::Client;
 use crate::failure::{Failure, Result};
 use checkout::Checkout;
+pub use checkout::is_ci_job;
 use choice::CheckoutUse;
 use conversion::Conversion;
 use facts::Facts;

@@ -11,7 +11,7 @@ use swarm_compose::Project;
 use swarm_model::{Stack, SystemFields};
 use swarm_proto::v1;
 
-use super::seed_volumes::edits::{PendingEdits, copy_edits};
+use super::seed_volumes::edits::{PendingEdits, confirm_deliveries, copy_edits};
 use super::seed_volumes::{self, Volumes, Workspace};
 use super::{local_files, project};
 use crate::cli::{ProjectArgs, WaitArgs};
@@ -130,7 +130,7 @@ async fn refresh(
         );
     });
     let PendingRefresh { stack, service_plans, uploads, edits } = found?;
-    copy_edits(client, edits, wait.quiet).await?;
+    confirm_deliveries(client, &copy_edits(client, edits, wait.quiet).await?).await?;
     for upload in &uploads {
         if !wait.quiet {
             eprintln!("{}", upload.summary());

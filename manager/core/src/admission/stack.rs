@@ -132,6 +132,7 @@ impl Command for DeployStack {
         let client_formats = trial.client_formats(&services, client_format);
         let mut project = trial.with_kept_paths(client.project, keep_removed);
         project.deliveries = trial.record_uploads(project.deliveries);
+        trial.check_knows_rollbacks(&volume_names, client.supported_format);
         let shared =
             data_rule::project_paths::shared_directory_warnings(&trial.store, &trial.stack, &project);
         trial.warnings.extend(shared.into_iter().filter(|_| trial.admission.caller.scope().is_none()));

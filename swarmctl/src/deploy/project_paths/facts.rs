@@ -32,6 +32,8 @@ pub struct Facts {
     pub local: LocalPaths,
     pub mode: Option<ProjectFiles>,
     pub is_ci_job: bool,
+    /// The command is `compose run`, which stores no fallback files.
+    pub is_one_off: bool,
     pub transient: TransientServices,
     /// The paths of `compose run -v`.
     pub run_paths: BTreeSet<String>,
@@ -85,6 +87,7 @@ impl Facts {
             local,
             mode,
             is_ci_job,
+            is_one_off: stack_args.up.run_target.is_some(),
             run_paths,
             volumes,
             ..Self::default()
@@ -112,7 +115,8 @@ impl Facts {
             let Some(volume) = self.volumes.get(&path.dedicated_volume) else { continue };
             let Some(old) = &volume.directory else { continue };
             let direct = DirectPath::new(&self.outline, source, &volume.name, old.node_id == node.id);
-            let uses_copy = volume.has_pinned_files || self.cluster.uses_fallback_files(node);
+            let uses_copy =
+                volume.has_pinned_files && !self.is_one_off || self.cluster.uses_fallback_files(node);
             let mounted = MountedPath {
                 check: self.check_mounted(source, path, volume, &old.path),
                 has_files_elsewhere: old.path != *source && !lost_data::is_placeholder(&old.path),

@@ -139,7 +139,7 @@ impl<'a> PathPlan<'a> {
                 .filter(|it| it.path == source && volume.services.contains(&it.service));
             let services: BTreeSet<_> = replaced.map(|it| &it.service).collect();
             if volume.directory.as_ref() != Some(&directory)
-                || volume.has_pinned_files
+                || volume.has_pinned_files && !self.facts.is_one_off
                 || !services.is_empty() && !path.is_written
             {
                 self.actions

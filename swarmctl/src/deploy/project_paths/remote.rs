@@ -11,7 +11,7 @@ use swarm_proto::v1;
 use crate::client::Client;
 use crate::deploy::directory_stats::walk;
 use crate::deploy::seed_volumes::{display_path, is_placeholder};
-use crate::failure::{Failure, Result};
+use crate::failure::Failure;
 use crate::task_stream::copy;
 
 const MAX_COMPARED_BYTES: u64 = 64 << 20;
@@ -34,40 +34,36 @@ enum Comparison {
     Unknown,
 }
 
-/// Call this for a deployment that changes nothing. Returns the paths that may have undelivered edits, and fails if one
-/// has, because the command would then do nothing of what it was run for.
-pub async fn find_undelivered(
-    client: &Client,
-    paths: &[RemotePath],
-    accepts_edits: bool,
-) -> Result<Vec<String>> {
-    let mut undelivered = Vec::new();
+/// Call this for a deployment that changes nothing. Returns the paths that may have undelivered edits, and an error if one
+/// has, because the command then does nothing of what it was run for.
+pub async fn find_undelivered(client: &Client, paths: &[RemotePath]) -> (Vec<String>, Option<Failure>) {
+    let (mut undelivered, mut rejection) = (Vec::new(), None);
     for RemotePath { source, volume, is_content } in paths {
         let ((sender, result), root) = (std::sync::mpsc::channel(), PathBuf::from(source));
-        if *is_content && !accepts_edits {
+        if *is_content {
             // The comparison may end the export early, which then fails.
             let read = move |archive: &mut dyn Read| compare(&root, archive).map(|it| drop(sender.send(it)));
             let _ = copy::read_volume(client, volume.name.clone(), read).await;
         }
         let (path, name) = (display_path(source), &volume.name);
-        match result.try_recv().unwrap_or(Comparison::Unknown) {
-            Comparison::Equal => {}
-            Comparison::Unknown => undelivered.push(path),
-            Comparison::Edited(file) => {
-                let place = volume
-                    .directory
-                    .as_ref()
-                    .map_or(format!("volume {name}"), |it| format!("{} on their node", it.path));
-                return Err(Failure::failed(format!("cannot deliver the local changes in {path}, e.g. to {}", file.display()))
-                    .cause(format!("services use {place}, which a deployment from here never changes"))
-                    .hint(format!(
-                        "change the files there; or to upload {path} from now on: swarmctl down && swarmctl volume rm {name} && \
-                         swarmctl up; or to keep the node's files: swarmctl up --merge-local-files"
-                    )));
-            }
+        let result = result.try_recv().unwrap_or(Comparison::Unknown);
+        if let (Comparison::Edited(file), Some(directory)) = (&result, &volume.directory) {
+            let failure = Failure::failed(format!(
+                "cannot deliver the local changes in {path}, e.g. to {}",
+                file.display()
+            ));
+            let cause = format!(
+                "services use {} on their node, which a deployment from here never changes",
+                directory.path
+            );
+            rejection = Some(failure.cause(cause).hint(format!(
+                "change the files there; or to upload {path} from now on: swarmctl down && swarmctl volume rm {name} && \
+                 swarmctl up; or to keep the node's files: swarmctl up --merge-local-files"
+)));
         }
+        undelivered.extend((result != Comparison::Equal).then_some(path));
     }
-    Ok(undelivered)
+    (undelivered, rejection)
 }
 
 fn compare(root: &Path, archive: &mut dyn Read) -> io::Result<Comparison> {

@@ -56,7 +56,9 @@ pub async fn find_local_changes(
                     scan,
                     is_only_read: mirror::is_only_read(stack, name),
                 };
-                found.extend(source.check(record).await?);
+                let unrecorded =
+                    record.stamp.replaced.map(|_| PendingEdits::record_only(volume, record.clone()));
+                found.extend(source.check(record).await?.or(unrecorded));
             }
             Err(error) => workspace.warn_undelivered(advice, &advice.not_copied(&error.to_string())),
         }
@@ -86,6 +88,17 @@ impl SyncedPath<'_> {
         record.stamp = self.scan.current;
         if self.path().is_file() {
             return self.check_file(record).await;
+        }
+        if let Some(order) = self.volume.file_rollback.filter(|_| self.scan.current.has_files) {
+            return mirror::plan_after_rollback(
+                self.client,
+                self.workspace,
+                (self.volume, self.desired),
+                order,
+                record,
+            )
+            .await
+            .map(Some);
         }
         let local = Snapshot::from_directory(self.path(), &self.desired.missing_directories);
         let mut reason = format!(
@@ -146,9 +159,7 @@ impl SyncedPath<'_> {
         record: &UploadRecord,
         small: Option<&Snapshot>,
     ) -> Result<Option<CopyMethod>> {
-        // After a rollback, only the node knows whether it has restored the earlier files, so they are sent in any case.
-        let rollback = self.volume.file_rollback.filter(|it| it.rollback > record.written_micros);
-        let mut last = rollback.and_then(|it| it.after?.try_into().ok()).or(record.stamp.full_upload);
+        let mut last = record.stamp.full_upload;
         // The volume starts empty after the loss of its node, but keeps its record.
         let is_wiped = last.is_some_and(|it| it.bytes > 0)
             && !self.volume.owner_id.is_empty()
@@ -158,7 +169,7 @@ impl SyncedPath<'_> {
             last.bytes = 0;
         }
         let is_changed = match (last, small.zip(record.uploaded_hashes.as_ref())) {
-            _ if is_wiped || rollback.is_some() => true,
+            _ if is_wiped => true,
             _ if self.scan.is_untouched() => false,
             (Some(last), _) => {
                 Snapshot::digest(self.path(), &self.desired.missing_directories)? != last.digest
@@ -175,11 +186,7 @@ impl SyncedPath<'_> {
                 "a deployed service can write to the volume, or each node has its own",
             ));
         }
-        let plan = |last| Mirror::plan(self.client, (self.volume, self.desired), last, &mounts);
-        let mirror = match plan(last).await {
-            Err(_) if rollback.is_some() => plan(record.stamp.full_upload).await?,
-            mirror => mirror?,
-        };
+        let mirror = Mirror::plan(self.client, (self.volume, self.desired), last, &mounts).await?;
         Ok(Some(CopyMethod::Mirror(Box::new(mirror))))
     }
 

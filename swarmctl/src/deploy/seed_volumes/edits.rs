@@ -70,7 +70,6 @@ impl PendingEdits {
     }
 
     pub async fn apply(self, client: &Client) -> Result<Option<(String, v1::Delivery)>> {
-        let mut delivery = None;
         let Self { volume, directory, files, method, mut record } = self;
         let pack = |files: &[(PathBuf, PathBuf)]| {
             pack(Path::new(&directory), files).map_err(|error| read_failure(&directory, &error))
@@ -81,7 +80,7 @@ impl PendingEdits {
                     copy::unpack_in_task(client, &task, target, pack(&files)?).await?;
                 }
             }
-            CopyMethod::Mirror(mirror) => delivery = mirror.upload(client, directory, &mut record).await?,
+            CopyMethod::Mirror(mirror) => mirror.upload(client, directory, &mut record).await?,
             CopyMethod::Import(_) if files.is_empty() => {}
             CopyMethod::Import(mut export) => {
                 let edits = pack(&files.into_iter().map(|file| (file.clone(), file)).collect::<Vec<_>>())?;
@@ -95,7 +94,10 @@ impl PendingEdits {
             }
         }
         record.save(client, &volume).await?;
-        Ok(delivery.map(|it| (volume.name, (&it).into())))
+        let versions = record.stamp.replaced.zip(record.stamp.full_upload);
+        Ok(versions.map(|(before, after)| {
+            (volume.name, (&swarm_model::Delivery { before, after, rollback: 0 }).into())
+        }))
     }
 }
 
@@ -130,4 +132,15 @@ pub async fn copy_edits(
         deliveries.extend(edits.apply(client).await?);
     }
     Ok(deliveries)
+}
+
+/// Records that the uploads are in use, so that no later revision counts them as its own.
+pub async fn confirm_deliveries(client: &Client, deliveries: &BTreeMap<String, v1::Delivery>) -> Result<()> {
+    for name in deliveries.keys().cloned() {
+        let volume = client.volumes().get(v1::GetVolumeRequest { name }).await?.into_inner();
+        let mut record = UploadRecord::read(client, &volume).await?;
+        record.stamp.replaced = None;
+        record.save(client, &volume).await?;
+    }
+    Ok(())
 }

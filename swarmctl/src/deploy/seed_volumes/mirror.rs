@@ -10,13 +10,16 @@ use swarm_model::{Delivery, FullUpload};
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 
+use super::Workspace;
+use super::advice::VolumeAdvice;
 use super::archive::{UploadProgress, pack};
+use super::edits::{CopyMethod, PendingEdits};
 use super::record::UploadRecord;
 use super::snapshot::Snapshot;
-use super::volume_mounts::VolumeMount;
+use super::volume_mounts::{self, VolumeMount};
 use crate::client::Client;
 use crate::deploy::directory_stats::DirectoryStats;
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 use crate::task_stream::copy;
 use crate::task_stream::undo::undo_options;
 
@@ -80,15 +83,10 @@ impl Mirror {
         Ok(Self { request, last, rollback, missing_directories: desired.missing_directories.clone() })
     }
 
-    pub async fn upload(
-        self,
-        client: &Client,
-        directory: String,
-        record: &mut UploadRecord,
-    ) -> Result<Option<Delivery>> {
+    pub async fn upload(self, client: &Client, directory: String, record: &mut UploadRecord) -> Result<()> {
         let Self { mut request, last, rollback, missing_directories } = self;
         let full = describe(Path::new(&directory), &missing_directories)?;
-        record.stamp.full_upload = Some(full);
+        (record.stamp.full_upload, record.stamp.replaced) = (Some(full), record.stamp.replaced.or(last));
         let delivery = last.map(|before| Delivery { before, after: full, rollback });
         request.mirror.get_or_insert_default().delivery = delivery.as_ref().map(Into::into);
         record.uploaded_hashes =
@@ -102,7 +100,49 @@ impl Mirror {
         copy::import(client, request, move |out| {
             pack(Path::new(&directory), &missing_directories, out, progress)
         })
-        .await?;
-        Ok(delivery.map(|it| Delivery { rollback: 0, ..it }))
+        .await
+    }
+}
+
+/// Only the node knows whether it has restored the earlier files, so the directory is sent even if it is unchanged. The
+/// deployment then ends the order in any case.
+pub async fn plan_after_rollback(
+    client: &Client,
+    workspace: &Workspace,
+    (volume, desired): (&v1::Volume, &cluster::Volume),
+    order: v1::Delivery,
+    mut record: UploadRecord,
+) -> Result<PendingEdits> {
+    let restored: FullUpload = order.after.and_then(|it| it.try_into().ok()).unwrap_or_default();
+    let mounts = volume_mounts::list(client, volume).await?;
+    let mut planned = Err(Failure::failed("a deployed service can write to the volume"));
+    for last in [Some(restored), record.stamp.full_upload] {
+        if planned.is_err() && mounts.iter().all(|it| it.is_read_only) {
+            planned = Mirror::plan(client, (volume, desired), last, &mounts).await;
+        }
+    }
+    record.stamp.replaced = Some(restored);
+    match planned {
+        Ok(mirror) => {
+            let (directory, method) =
+                (desired.seed_path.clone().unwrap_or_default(), CopyMethod::Mirror(Box::new(mirror)));
+            Ok(PendingEdits {
+                volume: volume.clone(),
+                directory,
+                files: vec!["all files".into()],
+                method,
+                record,
+            })
+        }
+        Err(rejection) => {
+            let advice = VolumeAdvice { stack: &workspace.stack, volume };
+            workspace.warn_undelivered(advice, &advice.not_copied(&rejection.to_one_line()));
+            // No directory matches this record, so later deployments try again.
+            let unknown = Some(FullUpload { digest: 0, ..restored });
+            (record.stamp.full_upload, record.stamp.replaced, record.uploaded_hashes) =
+                (unknown, unknown, None);
+            record.stamp.workspace_hash = None;
+            Ok(PendingEdits::record_only(volume, record))
+        }
     }
 }

@@ -13,6 +13,7 @@ use super::stamp::UploadStamp;
 use crate::client::Client;
 use crate::failure::Result;
 
+#[derive(Clone)]
 pub struct UploadRecord {
     /// The uploaded files. `None` for a single file, a large directory, or an upload by an old release.
     pub uploaded_hashes: Option<UploadedHashes>,

@@ -28,15 +28,18 @@ pub struct UploadStamp {
     pub taken_at: Duration,
     pub has_files: bool,
     pub full_upload: Option<FullUpload>,
+    /// The version that `full_upload` has replaced, until a revision records that. `compose run` creates no such revision.
+    pub replaced: Option<FullUpload>,
 }
 
 impl UploadStamp {
     pub fn encode(&self) -> String {
         let (workspace, identity) = (self.workspace_hash.unwrap_or(0), self.path_identity.unwrap_or(0));
-        let full = self
-            .full_upload
-            .map(|it| format!("-{:x}-{:x}-{:x}", it.newest_micros, it.bytes, it.digest))
-            .unwrap_or_default();
+        let versions = self.full_upload.iter().chain(&self.replaced);
+        let full = Vec::from_iter(
+            versions.map(|it| format!("-{:x}-{:x}-{:x}", it.newest_micros, it.bytes, it.digest)),
+        )
+        .concat();
         format!(
             "{workspace:x}-{identity:x}-{:x}-{}{full}",
             self.taken_at.as_nanos(),
@@ -47,16 +50,18 @@ impl UploadStamp {
     pub fn decode(text: &str) -> Option<Self> {
         let numbers: Option<Vec<u64>> = text.split('-').map(|it| u64::from_str_radix(it, 16).ok()).collect();
         let [workspace, identity, at, has_files, ref full @ ..] = numbers.as_ref()?[..] else { return None };
+        let mut versions = full.as_chunks().0.iter().map(|&[newest_micros, bytes, digest]| FullUpload {
+            newest_micros,
+            bytes,
+            digest,
+        });
         Some(Self {
             workspace_hash: (workspace != 0).then_some(workspace),
             path_identity: (identity != 0).then_some(identity),
             taken_at: Duration::from_nanos(at),
             has_files: has_files != 0,
-            full_upload: full.first_chunk().map(|&[newest_micros, bytes, digest]| FullUpload {
-                newest_micros,
-                bytes,
-                digest,
-            }),
+            full_upload: versions.next(),
+            replaced: versions.next(),
         })
     }
 }
@@ -90,6 +95,7 @@ impl PathScan {
             workspace_hash: Some(workspace),
             taken_at: since_epoch(SystemTime::now()),
             full_upload: previous_stamp.full_upload,
+            replaced: previous_stamp.replaced,
             ..UploadStamp::default()
         };
         let mut scan = Self {

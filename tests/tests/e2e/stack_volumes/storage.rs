@@ -115,9 +115,11 @@ fn a_read_only_directory_of_any_size_is_delivered_unless_its_volume_has_other_da
     app.write("site/index", "3");
     let up = app.run(0, "up");
     up.assert_exit(0, "photo was written to the volume");
-    up.assert_stderr("deployed without the local changes in ./site");
+    up.assert_stderr("deployed without any local changes in ./site");
     app.run(0, "stack rollback --to 2 app");
     app.0.wait_output(1, "status", |it| it.code != 0 && it.stdout.contains("still has the files"));
+    app.run(0, "up").assert_stderr("photo was written to the volume");
+    app.0.wait_output(1, "status", |it| !it.stdout.contains("still has the files"));
     let site = app.0.directory().join("app/site");
     fs::remove_dir_all(&site).and_then(|()| fs::create_dir(&site)).unwrap();
     app.run(0, "up");
@@ -160,6 +162,7 @@ fn check_rollbacks(app: &Project) {
     assert_eq!((read(), &app.0.running("app_db")[0].id), (new.clone(), &task));
 
     app.write("site/index", "bad");
+    app.run(0, "compose run --rm -T db true");
     app.write("bad.yaml", "services: {db: {command: [/missing]}}");
     run_with(app, "up -f compose.yaml -f bad.yaml --monitor --project-files upload", &[])
         .assert_stderr("was rolled back");

@@ -17,6 +17,15 @@ impl DeploymentBuilder<'_, '_> {
         self.add_deliveries(uploads)
     }
 
+    /// An older client takes its last upload for the volume's content, and does not send those files again.
+    pub fn check_knows_rollbacks(&mut self, volumes: &[String], client_format: Option<u32>) {
+        let is_rolled_back =
+            |name: &&String| self.store.volume(name).is_some_and(|it| it.file_rollback.is_some());
+        for name in volumes.iter().filter(is_rolled_back).filter(|_| client_format < Some(Delivery::FORMAT)) {
+            self.warnings.push(format!("the files of volume {name} were rolled back, and this swarmctl may not upload them again; upgrade it"));
+        }
+    }
+
     /// Orders back the files that the revisions after `to` have replaced.
     pub fn restore_deliveries(&mut self, to: u64, services: &mut [ServiceSpec]) -> Deliveries {
         let Some(stack) = self.store.stack(&self.stack).cloned() else { return Deliveries::new() };
@@ -59,12 +68,12 @@ impl DeploymentBuilder<'_, '_> {
 
     /// Drops the volumes that may hold anything but this stack's uploads, and reports the others as changes.
     fn add_deliveries(&mut self, mut deliveries: Deliveries) -> Deliveries {
-        deliveries.retain(|name, _| {
+        deliveries.retain(|name, delivery| {
             self.store.volume(name).is_some_and(|it| {
                 !it.removed
                     && self.belongs_to_stack(&it.labels)
                     && it.host_path.is_none()
-                    && self.store.is_only_read(it)
+                    && (delivery.rollback == 0 || self.store.is_only_read(it))
             })
         });
         let change =
