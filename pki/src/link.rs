@@ -32,13 +32,13 @@ struct Hello {
     link: u128,
     client: u128,
     /// How long both ends wait for a sign of the other.
-    patience: Duration,
+    resume_timeout: Duration,
     is_resumed: bool,
 }
 
 impl Hello {
     async fn write(&self, transport: &mut Transport) -> io::Result<()> {
-        let (seconds, resumed) = (self.patience.as_secs().to_be_bytes(), [u8::from(self.is_resumed)]);
+        let (seconds, resumed) = (self.resume_timeout.as_secs().to_be_bytes(), [u8::from(self.is_resumed)]);
         transport
             .write_all(
                 &[&MAGIC[..], &self.link.to_be_bytes(), &self.client.to_be_bytes(), &seconds, &resumed]
@@ -53,7 +53,7 @@ impl Hello {
             return Err(io::ErrorKind::InvalidData.into());
         }
         let (link, client) = (transport.read_u128().await?, transport.read_u128().await?);
-        let patience = Duration::from_secs(transport.read_u64().await?);
-        Ok(Self { link, client, patience, is_resumed: transport.read_u8().await? != 0 })
+        let resume_timeout = Duration::from_secs(transport.read_u64().await?);
+        Ok(Self { link, client, resume_timeout, is_resumed: transport.read_u8().await? != 0 })
     }
 }

@@ -54,19 +54,19 @@ impl Client {
         Self::connect_with(target, None).await
     }
 
-    /// With `patience`, calls to another machine outlast an outage of that length.
-    pub async fn connect_with(target: &Target, patience: Option<Duration>) -> Result<Self> {
+    /// With `resume_timeout`, calls to another machine outlast an outage of that length.
+    pub async fn connect_with(target: &Target, resume_timeout: Option<Duration>) -> Result<Self> {
         match target {
             Target::Socket(path) => Self::connect_socket(path).await,
-            Target::Managers(remote) => Self::connect_managers(remote, patience).await,
-            Target::Token(login) => Self::connect_token(login, patience).await,
+            Target::Managers(remote) => Self::connect_managers(remote, resume_timeout).await,
+            Target::Token(login) => Self::connect_token(login, resume_timeout).await,
             Target::SshNode(host) => Tunnel::to_node(host.clone(), "swarmctl")
-                .with_patience(patience)
+                .with_resume_timeout(resume_timeout)
                 .connect()
                 .await
                 .map(Self::for_node),
             Target::SshManagers { name, hosts, cluster } => {
-                Self::connect_ssh(name, hosts, cluster, patience).await
+                Self::connect_ssh(name, hosts, cluster, resume_timeout).await
             }
         }
     }
@@ -79,9 +79,9 @@ impl Client {
         name: &str,
         hosts: &[Destination],
         cluster: &str,
-        patience: Option<Duration>,
+        resume_timeout: Option<Duration>,
     ) -> Result<Self> {
-        let tunnel = Tunnel::to_managers(hosts.to_vec(), cluster).with_patience(patience);
+        let tunnel = Tunnel::to_managers(hosts.to_vec(), cluster).with_resume_timeout(resume_timeout);
         let channel = tunnel.connect().await?;
         if tunnel.hosts() != hosts {
             // Save the host order so that the next command tries the working host first. A failure only costs time.
@@ -110,7 +110,7 @@ impl Client {
         Ok(Self::for_node(channel))
     }
 
-    async fn connect_managers(remote: &RemoteContext, patience: Option<Duration>) -> Result<Self> {
+    async fn connect_managers(remote: &RemoteContext, resume_timeout: Option<Duration>) -> Result<Self> {
         let RemoteContext { name, managers, credentials } = remote;
         let unusable = |reason: String| {
             Failure::failed(format!("context {name:?} cannot be used"))
@@ -127,13 +127,15 @@ impl Client {
         }
         let dialler = OperatorDialler::new(credentials, managers.clone());
         let dialler = dialler.map_err(|error| unusable(error.to_string()))?;
-        let channel = dialler.connect_with(patience).await.map_err(|error| Failure::unreachable(&error))?;
+        let channel =
+            dialler.connect_with(resume_timeout).await.map_err(|error| Failure::unreachable(&error))?;
         Ok(Self { channel, snapshot: None, remote: Some((name.clone(), Transport::Tls(dialler))) })
     }
 
-    async fn connect_token(login: &TokenLogin, patience: Option<Duration>) -> Result<Self> {
+    async fn connect_token(login: &TokenLogin, resume_timeout: Option<Duration>) -> Result<Self> {
         let dialler = login.dialler().await?;
-        let channel = dialler.connect_with(patience).await.map_err(|error| Failure::unreachable(&error))?;
+        let channel =
+            dialler.connect_with(resume_timeout).await.map_err(|error| Failure::unreachable(&error))?;
         Ok(Self { channel, snapshot: None, remote: Some((String::new(), Transport::Token(dialler.role()))) })
     }
 

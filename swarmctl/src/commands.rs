@@ -131,7 +131,7 @@ async fn run_connected(mut cli: Cli, target: Target) -> Result<ExitCode> {
     {
         *until = crate::context::wait_until(cli.context.as_deref())?;
     }
-    let client = Client::connect_with(&target, cli.command.patience()).await?;
+    let client = Client::connect_with(&target, cli.command.resume_timeout()).await?;
     let remote = match &target {
         Target::Managers(remote) => Some(remote),
         Target::Socket(_) | Target::Token(_) | Target::SshNode(_) | Target::SshManagers { .. } => None,

@@ -17,7 +17,7 @@ const REDIAL_DELAY: Duration = Duration::from_millis(500);
 
 static WAS_LOST: AtomicBool = AtomicBool::new(false);
 /// When the newest link of this process last received something.
-static HEARD_AT: Mutex<Option<watch::Receiver<Instant>>> = Mutex::new(None);
+static RECEIVED_AT: Mutex<Option<watch::Receiver<Instant>>> = Mutex::new(None);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RedialError {
@@ -38,15 +38,15 @@ pub fn client_tag() -> u128 {
     *TAG
 }
 
-/// Whether a link of this process has run out of patience.
+/// Whether a link of this process has timed out.
 pub fn was_lost() -> bool {
     WAS_LOST.load(Ordering::Relaxed)
 }
 
 /// Whether the link is silent but may still resume, so that a missing response says nothing about the cluster.
 pub fn is_stalled() -> bool {
-    let heard_at = HEARD_AT.lock().unwrap_or_else(PoisonError::into_inner);
-    heard_at
+    let received_at = RECEIVED_AT.lock().unwrap_or_else(PoisonError::into_inner);
+    received_at
         .as_ref()
         .is_some_and(|it| it.has_changed().is_ok() && it.borrow().elapsed() > 2 * HEARTBEAT_INTERVAL)
 }
@@ -72,28 +72,28 @@ pub async fn is_supported(mut transport: Transport) -> bool {
 /// Starts a link on `transport`, without a round trip. `redial` must reach the same daemon.
 pub fn open<F>(
     mut transport: Transport,
-    patience: Duration,
+    resume_timeout: Duration,
     mut redial: impl FnMut() -> F + Send + 'static,
 ) -> Transport
 where
     F: Future<Output = Result<Transport, RedialError>> + Send,
 {
     let (mut pump, application) = Pump::new();
-    *HEARD_AT.lock().unwrap_or_else(PoisonError::into_inner) = Some(pump.heard_at.subscribe());
-    let mut hello = Hello { link: random_id(), client: client_tag(), patience, is_resumed: false };
+    *RECEIVED_AT.lock().unwrap_or_else(PoisonError::into_inner) = Some(pump.received_at.subscribe());
+    let mut hello = Hello { link: random_id(), client: client_tag(), resume_timeout, is_resumed: false };
     tokio::spawn(async move {
-        let (opened_at, mut _previous) = (*pump.heard_at.borrow(), None);
+        let (opened_at, mut _previous) = (*pump.received_at.borrow(), None);
         loop {
             let session = async {
                 hello.write(&mut transport).await?;
                 pump.run(&mut transport).await
             };
             let Err(error) = session.await else { break };
-            let heard_at = *pump.heard_at.borrow();
-            if heard_at == opened_at && is_closed(&error) {
+            let received_at = *pump.received_at.borrow();
+            if received_at == opened_at && is_closed(&error) {
                 break;
             }
-            match timeout_at(heard_at + patience, reconnect(&mut redial, is_closed(&error))).await {
+            match timeout_at(received_at + resume_timeout, reconnect(&mut redial, is_closed(&error))).await {
                 // The old connection stays open, because the daemon takes its end for the end of this process.
                 Ok(Some(next)) => _previous = Some(std::mem::replace(&mut transport, next)),
                 Ok(None) => break,
@@ -101,7 +101,7 @@ where
             }
             hello.is_resumed = true;
         }
-        WAS_LOST.fetch_or(pump.silence.end() + HEARTBEAT_INTERVAL >= patience, Ordering::Relaxed);
+        WAS_LOST.fetch_or(pump.silence.end() + HEARTBEAT_INTERVAL >= resume_timeout, Ordering::Relaxed);
         pump.finish().await;
     });
     Box::new(application)

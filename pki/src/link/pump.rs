@@ -27,7 +27,7 @@ const LAST_DELIVERY_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Pump {
     application: DuplexStream,
     buffers: Buffers,
-    pub heard_at: watch::Sender<Instant>,
+    pub received_at: watch::Sender<Instant>,
     pub silence: Silence,
 }
 
@@ -73,7 +73,7 @@ impl Pump {
                 application,
                 buffers: Buffers::default(),
                 silence: Silence::default(),
-                heard_at: watch::Sender::new(Instant::now()),
+                received_at: watch::Sender::new(Instant::now()),
             },
             theirs,
         )
@@ -102,8 +102,8 @@ impl Pump {
             }
             received.reserve(FRAME_BYTES);
             state.outgoing.reserve(FRAME_BYTES);
-            let room = WINDOW_BYTES - state.outgoing.len();
-            let mut space = (&mut state.outgoing).limit(room);
+            let capacity = WINDOW_BYTES - state.outgoing.len();
+            let mut space = (&mut state.outgoing).limit(capacity);
             let write = async {
                 match frames.is_empty() {
                     true => writer.flush().await.map(|()| true),
@@ -116,14 +116,14 @@ impl Pump {
                                     return if is_closing { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) };
                                 }
                                 silent_ticks = 0;
-                                self.heard_at.send_replace(Instant::now());
+                                self.received_at.send_replace(Instant::now());
             self.silence.end();
                                 if state.take_frames(&mut received)? {
                                     return Ok(());
                                 }
                             }
                             flushed = write, if !is_flushed => is_flushed = flushed?,
-                            read = from_application.read_buf(&mut space), if room > 0 && !state.is_application_closed => {
+                            read = from_application.read_buf(&mut space), if capacity > 0 && !state.is_application_closed => {
                                 state.is_application_closed = read? == 0;
                             }
                             written = to_application.write(&state.incoming), if !state.incoming.is_empty() => {

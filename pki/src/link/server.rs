@@ -16,13 +16,13 @@ use super::{ByteStream, Hello, MAGIC, Transport};
 use crate::accept::{Connections, HANDSHAKE_TIMEOUT};
 use crate::caller::{Caller, Connection};
 
-const MAX_PATIENCE: Duration = Duration::from_secs(120);
+const MAX_RESUME_TIMEOUT: Duration = Duration::from_secs(120);
 /// Further links work, but cannot be resumed.
 const MAX_LINKS: usize = 128;
 /// A client that has sent nothing by then may be waiting for the HTTP/2 settings.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The clients whose links have most recently run out of patience.
+/// The clients whose links have most recently timed out.
 static VANISHED: Mutex<VecDeque<u128>> = Mutex::new(VecDeque::new());
 
 /// Whether the client's calls have ended because it was out of reach for too long, and not because it has exited.
@@ -114,7 +114,7 @@ async fn carry(
         if result.err().is_none_or(|error| is_closed(&error)) {
             break;
         }
-        let deadline = *pump.heard_at.borrow() + hello.patience.min(MAX_PATIENCE);
+        let deadline = *pump.received_at.borrow() + hello.resume_timeout.min(MAX_RESUME_TIMEOUT);
         let Ok(Some(next)) = timeout_at(deadline, transports.recv()).await else {
             let mut vanished = VANISHED.lock().unwrap_or_else(PoisonError::into_inner);
             vanished.push_front(hello.client);

@@ -8,7 +8,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use super::*;
 use crate::caller::{Caller, Connection};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const RESUME_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
 struct Network(mpsc::UnboundedSender<io::Result<Connection<DuplexStream>>>);
@@ -59,7 +59,7 @@ async fn every_byte_arrives_once_wherever_the_connections_end() {
         };
         let first = network.dial(Caller::Root, [draw(), draw()]);
         let redial = move || std::future::ready(Ok(network.dial(Caller::Root, [draw(), draw()])));
-        assert!(echo(open(first, PATIENCE, redial), &data).await == data, "seed {seed}");
+        assert!(echo(open(first, RESUME_TIMEOUT, redial), &data).await == data, "seed {seed}");
     }
 }
 
@@ -84,7 +84,7 @@ async fn a_link_ends_unless_the_same_caller_returns_in_time() {
             )
         };
         assert_eq!(
-            echo(open(first, PATIENCE, redial), &[7; 1_000]).await.len() == 1_000,
+            echo(open(first, RESUME_TIMEOUT, redial), &[7; 1_000]).await.len() == 1_000,
             resumes,
             "{caller:?} {outage_seconds}"
         );

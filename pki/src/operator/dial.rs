@@ -104,8 +104,8 @@ impl OperatorDialler {
         self.connect_with(None).await
     }
 
-    /// With `patience`, calls outlast an outage of that length, if the manager supports links.
-    pub async fn connect_with(&self, patience: Option<Duration>) -> Result<Channel, Unreachable> {
+    /// With `resume_timeout`, calls outlast an outage of that length, if the manager supports links.
+    pub async fn connect_with(&self, resume_timeout: Option<Duration>) -> Result<Channel, Unreachable> {
         let (dialler, has_dialled) = (self.clone(), AtomicBool::new(false));
         let connector = tower::service_fn(move |_: Uri| {
             let (dialler, is_reconnection) = (dialler.clone(), has_dialled.swap(true, Ordering::Relaxed));
@@ -113,8 +113,8 @@ impl OperatorDialler {
                 if is_reconnection {
                     dialler.refresh_credentials().await;
                 }
-                let stream = match patience {
-                    Some(patience) => link::on_link_thread(dialler.open_link(patience)).await?,
+                let stream = match resume_timeout {
+                    Some(resume_timeout) => link::on_link_thread(dialler.open_link(resume_timeout)).await?,
                     None => Box::new(dialler.dial(dialler.config.load_full()).await?),
                 };
                 Ok::<_, Unreachable>(TokioIo::new(stream))
@@ -142,7 +142,7 @@ impl OperatorDialler {
         }
     }
 
-    async fn open_link(self, patience: Duration) -> Result<Transport, Unreachable> {
+    async fn open_link(self, resume_timeout: Duration) -> Result<Transport, Unreachable> {
         let stream = self.dial(self.link_config()).await?;
         if stream.get_ref().1.alpn_protocol() != Some(link::ALPN) {
             return Ok(Box::new(stream));
@@ -150,7 +150,7 @@ impl OperatorDialler {
         // A DNS name may stand for several managers.
         let name = self.managers().swap_remove(0);
         let address = stream.get_ref().0.peer_address().map_or(name, |it| it.to_string());
-        Ok(link::open(Box::new(stream), patience, move || self.clone().redial(address.clone())))
+        Ok(link::open(Box::new(stream), resume_timeout, move || self.clone().redial(address.clone())))
     }
 
     fn link_config(&self) -> Arc<ClientConfig> {

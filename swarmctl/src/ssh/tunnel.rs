@@ -34,7 +34,7 @@ struct Relay {
 pub struct Tunnel {
     hosts: Arc<Mutex<Vec<Destination>>>,
     relay_command: Vec<String>,
-    patience: Option<Duration>,
+    resume_timeout: Option<Duration>,
 }
 
 impl Tunnel {
@@ -52,13 +52,13 @@ impl Tunnel {
         Self {
             hosts: Arc::new(Mutex::new(hosts)),
             relay_command: relay.iter().map(|&word| word.to_owned()).collect(),
-            patience: None,
+            resume_timeout: None,
         }
     }
 
     /// Makes calls outlast an outage of this length.
-    pub fn with_patience(self, patience: Option<Duration>) -> Self {
-        Self { patience, ..self }
+    pub fn with_resume_timeout(self, resume_timeout: Option<Duration>) -> Self {
+        Self { resume_timeout, ..self }
     }
 
     /// Returns the hosts, starting with the one that was connected last.
@@ -86,10 +86,14 @@ impl Tunnel {
     }
 
     async fn open(self) -> Result<Transport> {
-        let Some(patience) = self.patience else { return Ok(self.dial().await?.stream) };
+        let Some(resume_timeout) = self.resume_timeout else { return Ok(self.dial().await?.stream) };
         link::on_link_thread(async move {
             let Relay { stream, has_links } = self.dial().await?;
-            Ok(if has_links { link::open(stream, patience, move || self.clone().redial()) } else { stream })
+            Ok(if has_links {
+                link::open(stream, resume_timeout, move || self.clone().redial())
+            } else {
+                stream
+            })
         })
         .await
     }

@@ -171,8 +171,8 @@ fn an_error_body_with_status_200_is_retried() {
     for call in [S3Call::Create, S3Call::Part, S3Call::Complete, S3Call::Get, S3Call::Put] {
         assert_eq!(check_recovers(call, 2, fault.clone()).len(), 3, "{call:?}");
     }
-    // The new backup's mark takes three attempts. The old backup and its five possible marks follow.
-    assert_eq!(check_recovers(S3Call::Delete, 2, fault.clone()).len(), 9);
+    // The new backup's mark takes three attempts. The old backup and its six possible marks follow.
+    assert_eq!(check_recovers(S3Call::Delete, 2, fault.clone()).len(), 10);
     check_recovers(S3Call::List, 2, fault.clone());
     check_fails(S3Call::Complete, fault, "InternalError");
 }

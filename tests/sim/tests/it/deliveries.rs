@@ -12,6 +12,7 @@ const VOLUME: &str = "shop.html";
 
 fn stack(release: u64, read_only: bool) -> StackSpec {
     let mut web = specs::service("web", 1);
+    web.update.order = read_only.then_some(swarm_model::UpdateOrder::StartFirst);
     web.task.container.env = vec![format!("RELEASE={release}")];
     web.task.container.mounts = vec![Mount { read_only, ..specs::volume_mount(VOLUME, "/html") }];
     let (name, scope) = (VOLUME.to_owned(), VolumeScope::Single);

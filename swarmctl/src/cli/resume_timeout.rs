@@ -11,7 +11,7 @@ const FOR_TRANSFERS: Duration = Duration::from_secs(50);
 
 impl Command {
     /// `None` for a command that is quick to repeat, or that must show at once that the cluster is out of reach.
-    pub fn patience(&self) -> Option<Duration> {
+    pub fn resume_timeout(&self) -> Option<Duration> {
         match self {
             Self::Exec(args) if args.tty => None,
             Self::Exec(_) | Self::Run(_) => Some(FOR_OUTPUT),
