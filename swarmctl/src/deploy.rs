@@ -8,7 +8,7 @@ pub mod change_text;
 mod colocated_members;
 mod directory_stats;
 mod failure_logs;
-mod file_rollbacks;
+pub mod file_rollbacks;
 pub mod images;
 pub mod local_files;
 pub mod name_clash;

@@ -107,7 +107,7 @@ impl VolumeStore {
         if matches!(content, Content::Nothing)
             && (metadata.is_none() || !has_spare_space(target.container())?)
         {
-            self.record_delivery(request);
+            self.record_delivery(request, None);
             return self.purge(request.volume, &target).map(|()| OldData::Deleted);
         }
         let is_near = |it: &&Claim<'_>| {
@@ -141,8 +141,9 @@ impl VolumeStore {
                 _ => error,
             })
         });
-        let swapped =
-            prepared.and_then(|_guard| self.swap(&mut claim)).inspect(|_| self.record_delivery(request));
+        let swapped = prepared.and_then(|_guard| self.swap(&mut claim)).inspect(|_| {
+            self.record_delivery(request, recovered.as_ref().and_then(|it| it.entry.record.upload))
+        });
         // An entry that was copied is deleted only now. The next sweep repeats a deletion that fails here.
         let is_unwanted = matches!(claim.entry.phase, Phase::Staging | Phase::Deleting);
         for unwanted in

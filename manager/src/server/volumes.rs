@@ -176,6 +176,7 @@ impl Volumes for Operations {
 
     async fn resume_restore(&self, request: Request<v1::ResumeRestoreRequest>) -> Reply<v1::RestoreStatus> {
         let (by, v1::ResumeRestoreRequest { id, identity }) = split_principal(request)?;
+        self.check_restore_key(&by, &id, &identity).await?;
         self.command(by.clone(), ResumeRestore(id.clone())).await?;
         self.with_local_restore(&id, |it| it.identity = identity);
         self.restore_status(&by, id).await.map(Response::new)

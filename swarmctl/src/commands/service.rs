@@ -198,6 +198,7 @@ async fn rollback(
     let response = client.services().rollback(request).await?.into_inner();
     response.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     let service = response.service.ok_or_else(Failure::missing_service)?;
+    crate::deploy::file_rollbacks::warn_of_kept_files(client, &service).await;
     println!("{name}");
     if let Some(update) =
         service.update.as_ref().filter(|it| !wait.quiet && it.to_revision == service.revision)

@@ -44,3 +44,19 @@ async fn await_volume(client: &Client, stack: &v1::Stack, volume: &str, rollback
     }
     Ok(())
 }
+
+/// The rollback of one service changes no files, because other services may mount them.
+pub async fn warn_of_kept_files(client: &Client, service: &v1::Service) {
+    let Some(spec) = service.spec.as_ref().filter(|it| it.volume_mounts().any(|it| it.0.read_only)) else {
+        return;
+    };
+    for stack in client.list_stacks().await.unwrap_or_default() {
+        let deliveries = stack.project.unwrap_or_default().deliveries;
+        for (_, volume) in spec.volume_mounts().filter(|it| deliveries.contains_key(it.1)) {
+            eprintln!(
+                "warning: volume {volume} keeps its files; to restore those too: swarmctl stack rollback {}",
+                stack.name
+            );
+        }
+    }
+}

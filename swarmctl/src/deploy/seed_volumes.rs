@@ -35,6 +35,7 @@ use crate::task_stream::copy;
 pub use advice::print_locations;
 pub use checks::{check_external, check_hidden_data, check_still_uploadable};
 pub use detect::find_local_changes;
+pub use record::forget_upload;
 pub use snapshot::is_placeholder;
 use snapshot::{Snapshot, UploadedHashes};
 use stamp::{PathScan, UploadStamp};

@@ -150,3 +150,19 @@ fn a_verification_fails_if_the_restored_database_never_listens() {
     cluster.ctl_ok("volume backup shop_data");
     cluster.ctl_fails("stack verify shop --timeout 15s", 1, "does not listen on port 5432");
 }
+
+#[test]
+fn a_verification_fails_if_the_service_keeps_crashing_after_it_listens() {
+    let cluster = Cluster::start(1).with_busybox();
+    let script = "httpd; test -e /data/bad && sleep 6 && exit 1; sleep 1d";
+    let db = format!(
+        "image: 'busybox:1', init: true, restart: always, volumes: ['data:/data'], command: [sh, -c, '{script}']"
+    );
+    let file = cluster.write("late.yaml", format!("{{volumes: {{data: }}, services: {{db: {{{db}}}}}}}"));
+    cluster.ctl_ok(&["stack", "deploy", "-c", &file, "late"]);
+    cluster.ctl_ok("exec late_db touch /data/bad");
+    cluster.ctl_ok(&["volume", "backup", "late_data", "--to", &cluster.path(""), "--every", "6h"]);
+    let output = cluster.ctl("stack verify late --timeout 16s");
+    assert!(output.code != 0 && output.stderr.contains("restoring backup"), "{output:?}");
+    cluster.finish();
+}

@@ -314,7 +314,10 @@ impl AgentCore {
                     self.inherit_layer(&assignment);
                     self.tasks.entry(task).and_modify(|entry| {
                         entry.is_start_pending = true;
-                        entry.status.settings_version = assignment.settings_version;
+                        // The result of a rollback of files is reported once the task runs.
+                        if assignment.file_rollbacks.is_empty() {
+                            entry.status.settings_version = assignment.settings_version;
+                        }
                     });
                     self.operations.push(Operation::Start(assignment, files));
                     self.advance_status(task, TaskStatus::new(TaskState::Starting, now));

@@ -32,7 +32,7 @@ impl VolumeStore {
                     .acquire(volume, LockPurpose::Import)
                     .and_then(|_lock| self.roll_back(volume, order));
                 let failure = result.err().map(|error| {
-                    format!("volume {volume} still has the files of the revision that was rolled back: {error}. Deploy the earlier files with swarmctl up")
+                    format!("volume {volume} still has the files of the revision that was rolled back: {error}. Deploy the earlier files with swarmctl up --force-recreate")
                 });
                 let record =
                     DeliveryRecord { rollback: order.rollback, failure, ..self.delivery_record(volume) };
@@ -50,8 +50,10 @@ impl VolumeStore {
         let known = self.delivered_version(volume);
         let access = TrashAccess { is_admin: true, ..TrashAccess::default() };
         let entries = self.trash().list(&access);
+        // A client that did not know which version it replaced has sent the digest 0.
         let entry = entries.iter().rfind(|it| {
-            it.record.volume == volume && it.record.upload.is_some_and(|it| it.digest == order.after.digest)
+            it.record.volume == volume
+                && it.record.upload.is_some_and(|it| [it.digest, 0].contains(&order.after.digest))
         });
         let is_done = match known {
             Some(version) => version.digest == order.after.digest,
@@ -91,17 +93,15 @@ impl VolumeStore {
     }
 
     /// Call this after every replacement, because any other data ends the recorded version.
-    pub(super) fn record_delivery(&self, request: &Replacement<'_>) {
+    pub(super) fn record_delivery(&self, request: &Replacement<'_>, recovered: Option<FullUpload>) {
         let (volume, delivery) = (request.volume, request.delivery());
         let rollback = self.delivery_record(volume).rollback.max(delivery.map_or(0, |it| it.rollback));
-        if request.cause == TrashCause::Removal || delivery.is_none() && rollback == 0 {
+        let current = delivery.map(|it| it.after).or(recovered);
+        if request.cause == TrashCause::Removal || current.is_none() && rollback == 0 {
             // Most volumes have no such record.
             let _ = fs::remove_file(self.record_path(&format!("{volume}@delivery")));
         } else {
-            self.save_delivery_record(
-                volume,
-                &DeliveryRecord { current: delivery.map(|it| it.after), rollback, failure: None },
-            );
+            self.save_delivery_record(volume, &DeliveryRecord { current, rollback, failure: None });
         }
     }
 

@@ -43,9 +43,17 @@ fn subjects(view: &LeaderView<'_>, hold: &VolumeHold) -> Vec<Subject> {
 
 pub(super) fn hold_activities<'a>(view: &'a LeaderView<'_>) -> impl Iterator<Item = Activity> + 'a {
     let held = view.store.services().filter(|it| it.lifecycle().awaits_data() && !it.lifecycle().is_off());
-    held.map(|service| Activity {
+    let is_done = |service: &Service| {
+        let done = view.store.restore_runs().filter(|it| it.state == swarm_model::RestoreState::Done);
+        done.filter_map(|it| view.store.hold(it.hold_id()?)).any(|hold| view.store.is_held_by(service, hold))
+    };
+    held.map(move |service| Activity {
         subject: Subject::service(service.id, &service.spec.name),
-        description: format!("is {}", service.lifecycle().label()),
+        description: format!(
+            "is {}{}",
+            service.lifecycle().label(),
+            if is_done(service) { ", which has finished; it starts shortly" } else { "" }
+        ),
         since: service.desired_since(),
         progress: Vec::new(),
         expected_end: None,

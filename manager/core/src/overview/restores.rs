@@ -21,7 +21,7 @@ fn cancel(run: &RestoreRun) -> Remedy {
 pub(super) fn activities<'a>(view: &'a LeaderView<'_>) -> impl Iterator<Item = Activity> + 'a {
     view.store.restore_runs().filter(|it| it.state == RestoreState::Running).map(|run| Activity {
         subject: subject(run),
-        description: format!("is being restored; {}", progress(run)),
+        description: format!("is being restored (ID {}); {}", run.id, progress(run)),
         since: run.since,
         progress: Vec::new(),
         expected_end: None,

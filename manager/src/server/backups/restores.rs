@@ -24,7 +24,44 @@ const MAX_REQUEST_BYTES: usize = 256 << 10;
 const KEY_DELAY: Duration = Duration::from_millis(20);
 const KEY_ATTEMPTS: u32 = 50;
 
+/// A wrong key fails at the start of a backup, so the check need not read all of it.
+const KEY_CHECK_TIME: Duration = Duration::from_secs(3);
+
+fn caller_of(run: &RestoreRun) -> Extensions {
+    let mut caller = Extensions::new();
+    run.by.clone().map(|it| caller.insert(it));
+    run.scope.clone().map(|it| caller.insert(Arc::new(it)));
+    caller
+}
+
 impl Operations {
+    /// Fails if the node cannot read the next backup with this key. The restore then still waits for the right one.
+    pub(in crate::server) async fn check_restore_key(
+        &self,
+        by: &Principal,
+        id: &str,
+        identity: &str,
+    ) -> Result<(), Status> {
+        let Some(run) = self.query(by, GetRestore(id.to_owned())).await? else { return Ok(()) };
+        let Some(step) = run.next_step() else { return Ok(()) };
+        let v1::RestoreVolume { of: name, node, place, backup: verify, .. } =
+            v1::RestoreStep::from(step).into();
+        let request = v1::ListBackups {
+            name,
+            node,
+            place,
+            verify,
+            identity: identity.to_owned(),
+            ..Default::default()
+        };
+        let mut has_begun = false;
+        let check = self.request_on_node(caller_of(&run), What::ListBackups(request), |_| has_begun = true);
+        match tokio::time::timeout(KEY_CHECK_TIME, check).await {
+            Ok(Err(status)) if has_begun && status.code() == Code::FailedPrecondition => Err(status),
+            _ => Ok(()),
+        }
+    }
+
     pub(in crate::server) async fn submit_restore(
         &self,
         by: Principal,
@@ -128,9 +165,7 @@ impl Operations {
             hold: run.hold_id().unwrap_or_default().to_owned(),
             ..v1::RestoreStep::from(step).into()
         };
-        let (mut caller, mut outcome) = (Extensions::new(), OldDataOutcome::default());
-        run.by.clone().map(|it| caller.insert(it));
-        run.scope.clone().map(|it| caller.insert(Arc::new(it)));
+        let mut outcome = OldDataOutcome::default();
         let set_progress = |bytes| self.with_local_restore(&run.id, |it| it.done_bytes = bytes);
         set_progress(0);
         let record = |reply| match reply {
@@ -140,7 +175,7 @@ impl Operations {
             }
             _ => {}
         };
-        self.request_on_node(caller, What::RestoreVolume(request), record).await?;
+        self.request_on_node(caller_of(run), What::RestoreVolume(request), record).await?;
         Ok(outcome)
     }
 

@@ -89,7 +89,12 @@ impl<'a> Restore<'a> {
             line.show(&format!("restored: {}", format_size(status.done_bytes)), "");
             tokio::time::sleep(interval).await;
             interval = MAX_POLL_INTERVAL.min(interval * 5 / 4);
-            status = self.poll(status.awaits_key).await.inspect_err(|_| line.finish())?;
+            let polled = match self.poll(status.awaits_key).await {
+                // This key has been checked, so the cause may pass. The leader limits the wait.
+                Err(_) if status.awaits_key && !self.steps.is_empty() => self.poll(false).await,
+                polled => polled,
+            };
+            status = polled.inspect_err(|_| line.finish())?;
         }
     }
 

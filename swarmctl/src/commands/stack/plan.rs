@@ -9,6 +9,7 @@ use crate::client::Client;
 use crate::deploy::change_text;
 use crate::deploy::images::BuildPurpose;
 use crate::deploy::prepare::{PreparedDeployment, prepare};
+use crate::deploy::project_paths::remote;
 use crate::deploy::seed_volumes::edits::PendingEdits;
 use crate::deploy::seed_volumes::{self, VolumeSeed};
 use crate::deploy::summary::revision_heading;
@@ -35,6 +36,11 @@ pub async fn plan(
     prepared.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     prepared.traefik_warning.iter().for_each(|warning| eprintln!("{warning}"));
     let PreparedDeployment { request, current, changes, volume_seeds, edits, notes, .. } = &prepared;
+    if prepared.is_unchanged
+        && let (_, Some(rejection)) = remote::find_undelivered(client, &prepared.remote_paths).await
+    {
+        eprintln!("warning: {}", rejection.to_one_line());
+    }
     let edits: Vec<String> = edits.iter().filter_map(PendingEdits::summary).collect();
     let name = request.spec.as_ref().map_or("", |spec| &spec.name);
     let is_unchanged = changes.is_empty() && volume_seeds.is_empty() && edits.is_empty();

@@ -35,6 +35,7 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_mins(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the services must keep listening.
 const STABLE_PERIOD: Duration = Duration::from_secs(5);
+const MAX_STABLE_PERIOD: Duration = Duration::from_secs(60);
 /// An application may exit a few times while its database recovers.
 const MAX_RESTARTS: u32 = 5;
 
@@ -279,13 +280,19 @@ impl<'a> Verifier<'a> {
     async fn await_listeners(&self, services: &[&v1::Service], started_at: Instant) -> Result<()> {
         let (mut stable_since, mut exits, mut restarts) =
             (Instant::now(), self.count_exits(services).await?, 0);
-        while stable_since.elapsed() < STABLE_PERIOD {
+        // A service that has exited must outlast its last run, which began after the previous exit.
+        let period_after = |start: Instant| (2 * start.elapsed()).clamp(STABLE_PERIOD, MAX_STABLE_PERIOD);
+        let mut period =
+            if exits.iter().any(|it| it.1 > 0) { period_after(started_at) } else { STABLE_PERIOD };
+        let mut last_exit = started_at;
+        while stable_since.elapsed() < period {
             tokio::time::sleep(POLL_INTERVAL).await;
             let mut obstacles = self.step(Step::CheckListeners).await?.warnings;
             let before = std::mem::replace(&mut exits, self.count_exits(services).await?);
             if let Some((name, _)) = exits.iter().find(|it| !before.contains(it)) {
                 obstacles.push(format!("{name} has exited"));
-                restarts += 1;
+                (restarts, period, last_exit) =
+                    (restarts + 1, period.max(period_after(last_exit)), Instant::now());
             }
             if !obstacles.is_empty() {
                 if restarts > MAX_RESTARTS

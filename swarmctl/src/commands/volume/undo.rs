@@ -185,7 +185,8 @@ async fn recover(client: &Client, trashed: &Trashed, together: &[String], hold: 
             eprintln!("warning: cannot restore the warm copies of volume {name}: {}", status.message());
         }
     } else if trashed.entry.cause() == v1::TrashCause::Upload {
-        eprintln!("warning: volume {name} now differs from the project's files, and up does not notice that");
+        eprintln!("warning: volume {name} now differs from the project's files, until the next up");
+        crate::deploy::seed_volumes::forget_upload(client, name.clone()).await?;
     }
     Ok(())
 }

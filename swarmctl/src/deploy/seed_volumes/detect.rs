@@ -40,7 +40,11 @@ pub async fn find_local_changes(
         let is_filled_now = seeds.iter().any(|seed| seed.volume.name == *name);
         let Some(volume) = volumes.get(name).filter(|_| !is_filled_now) else { continue };
         let advice = VolumeAdvice { stack: &workspace.stack, volume };
-        let record = UploadRecord::read(client, volume).await?;
+        let mut record = UploadRecord::read(client, volume).await?;
+        // `restart` may have superseded a rollback. A delivery without a change then ends the order.
+        if volume.file_rollback.is_some_and(|it| it.rollback == record.stamp.rollback) {
+            record.stamp.replaced = record.stamp.replaced.or(record.stamp.full_upload);
+        }
         match PathScan::new(
             desired.seed_path.as_deref().map(Path::new),
             workspace.location_hash,
@@ -89,16 +93,13 @@ impl SyncedPath<'_> {
         if self.path().is_file() {
             return self.check_file(record).await;
         }
-        if let Some(order) = self.volume.file_rollback.filter(|_| self.scan.current.has_files) {
-            return mirror::plan_after_rollback(
-                self.client,
-                self.workspace,
-                (self.volume, self.desired),
-                order,
-                record,
-            )
-            .await
-            .map(Some);
+        if let Some(order) = self
+            .volume
+            .file_rollback
+            .filter(|it| it.rollback != record.stamp.rollback && self.scan.current.has_files)
+        {
+            let (volumes, Self { client, workspace, .. }) = ((self.volume, self.desired), self);
+            return mirror::plan_after_rollback(client, workspace, volumes, order, record).await.map(Some);
         }
         let local = Snapshot::from_directory(self.path(), &self.desired.missing_directories);
         let mut reason = format!(

@@ -121,7 +121,7 @@ pub async fn plan_after_rollback(
             planned = Mirror::plan(client, (volume, desired), last, &mounts).await;
         }
     }
-    record.stamp.replaced = Some(restored);
+    (record.stamp.replaced, record.stamp.rollback) = (Some(restored), order.rollback);
     match planned {
         Ok(mirror) => {
             let (directory, method) =
@@ -137,11 +137,9 @@ pub async fn plan_after_rollback(
         Err(rejection) => {
             let advice = VolumeAdvice { stack: &workspace.stack, volume };
             workspace.warn_undelivered(advice, &advice.not_copied(&rejection.to_one_line()));
-            // No directory matches this record, so later deployments try again.
-            let unknown = Some(FullUpload { digest: 0, ..restored });
-            (record.stamp.full_upload, record.stamp.replaced, record.uploaded_hashes) =
-                (unknown, unknown, None);
-            record.stamp.workspace_hash = None;
+            record.stamp.full_upload = Some(restored);
+            record.forget_files();
+            record.stamp.replaced = record.stamp.full_upload;
             Ok(PendingEdits::record_only(volume, record))
         }
     }

@@ -64,6 +64,12 @@ impl UploadRecord {
         Self { uploaded_hashes, stamp, written_micros, version: None }
     }
 
+    /// Makes the record match no directory, so that the next deployment sends all files.
+    pub fn forget_files(&mut self) {
+        self.stamp.full_upload.iter_mut().for_each(|it| it.digest = 0);
+        (self.uploaded_hashes, self.stamp.workspace_hash, self.stamp.replaced) = (None, None, None);
+    }
+
     pub async fn save(&self, client: &Client, volume: &v1::Volume) -> Result<()> {
         let (kind, name) = (v1::FileKind::Config as i32, volume.name.clone());
         let mut labels = BTreeMap::new();
@@ -99,6 +105,17 @@ pub async fn record_refill(
         return Ok(());
     }
     UploadRecord { uploaded_hashes, stamp, ..before }.save(client, &volume).await
+}
+
+/// Call this when a volume has got an earlier upload back.
+pub async fn forget_upload(client: &Client, name: String) -> Result<()> {
+    let volume = client.volumes().get(v1::GetVolumeRequest { name }).await?.into_inner();
+    let mut record = UploadRecord::read(client, &volume).await?;
+    if record.stamp.full_upload.is_none() {
+        return Ok(());
+    }
+    record.forget_files();
+    record.save(client, &volume).await
 }
 
 fn created_at(volume: &v1::Volume) -> u64 {

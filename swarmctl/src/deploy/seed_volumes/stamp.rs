@@ -30,18 +30,21 @@ pub struct UploadStamp {
     pub full_upload: Option<FullUpload>,
     /// The version that `full_upload` has replaced, until a revision records that. `compose run` creates no such revision.
     pub replaced: Option<FullUpload>,
+    /// The number of the last rollback that this stamp takes into account.
+    pub rollback: u64,
 }
 
 impl UploadStamp {
     pub fn encode(&self) -> String {
         let (workspace, identity) = (self.workspace_hash.unwrap_or(0), self.path_identity.unwrap_or(0));
+        let rollback = if self.rollback > 0 { format!("-{:x}", self.rollback) } else { String::new() };
         let versions = self.full_upload.iter().chain(&self.replaced);
         let full = Vec::from_iter(
             versions.map(|it| format!("-{:x}-{:x}-{:x}", it.newest_micros, it.bytes, it.digest)),
         )
         .concat();
         format!(
-            "{workspace:x}-{identity:x}-{:x}-{}{full}",
+            "{workspace:x}-{identity:x}-{:x}-{}{full}{rollback}",
             self.taken_at.as_nanos(),
             u8::from(self.has_files)
         )
@@ -62,6 +65,7 @@ impl UploadStamp {
             has_files: has_files != 0,
             full_upload: versions.next(),
             replaced: versions.next(),
+            rollback: full.as_chunks::<3>().1.first().copied().unwrap_or(0),
         })
     }
 }
@@ -96,6 +100,7 @@ impl PathScan {
             taken_at: since_epoch(SystemTime::now()),
             full_upload: previous_stamp.full_upload,
             replaced: previous_stamp.replaced,
+            rollback: previous_stamp.rollback,
             ..UploadStamp::default()
         };
         let mut scan = Self {

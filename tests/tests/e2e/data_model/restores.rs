@@ -164,6 +164,12 @@ impl Case<'_> {
             self.cluster.wait_text(1, "status", 1, "--resume");
             let status = self.cluster.ctl("status").stdout;
             let id = status.split_once("--resume ").unwrap().1.split(' ').next().unwrap();
+            let wrong = swarm_test_support::run_bounded(&mut std::process::Command::new("age-keygen"))
+                .unwrap()
+                .stdout;
+            let wrong = self.cluster.write("wrong.key", wrong);
+            self.cluster.ctl(&["volume", "restore", "--resume", id, "--identity", &wrong]).assert_code(1);
+            assert!(self.cluster.ctl("status").stdout.contains("--resume"));
             self.cluster.ctl_ok(&format!("volume restore --resume {id} {key}"));
         }
     }

@@ -34,7 +34,12 @@ fn commands_continue_without_a_gap_unless_their_account_is_removed() {
     let cluster = Cluster::start(1).with_busybox();
     let [laptop, removed] = ["dora", "eve"].map(|name| Laptop::connect(&cluster, name, "admin"));
     cluster.ctl_ok("service create --name box --init busybox:1 sleep 1d");
-    let archive = std::fs::read(demo_image("demo:2", "2").write(cluster.directory())).unwrap();
+    let image = demo_image("demo:2", "2").write(cluster.directory());
+    // A volume's archive needs owners.
+    let repack =
+        format!("mkdir image; tar -xf '{}' -C image; cd image; tar -cf ../both.tar *", image.display());
+    crate::stack_backups::shell(&cluster, &repack);
+    let archive = std::fs::read(cluster.path("both.tar")).unwrap();
     let (count, size) = ("wc -c; exit 7", format!("{}\n", archive.len()));
     let uploads = [
         (&["exec", "-i", "box", "sh", "-c", count][..], 7, &*size),

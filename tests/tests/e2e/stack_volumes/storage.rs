@@ -116,7 +116,7 @@ fn a_read_only_directory_of_any_size_is_delivered_unless_its_volume_has_other_da
     let up = app.run(0, "up");
     up.assert_exit(0, "photo was written to the volume");
     up.assert_stderr("deployed without any local changes in ./site");
-    app.run(0, "stack rollback --to 2 app");
+    app.run(0, "stack rollback app").assert_stderr("still has the files");
     app.0.wait_output(1, "status", |it| it.code != 0 && it.stdout.contains("still has the files"));
     app.run(0, "up").assert_stderr("photo was written to the volume");
     app.0.wait_output(1, "status", |it| !it.stdout.contains("still has the files"));
@@ -169,4 +169,20 @@ fn check_rollbacks(app: &Project) {
     assert_eq!(read(), new);
     app.run(0, "up");
     assert_eq!(app.shell("db", "cat /site/index"), "bad");
+
+    // `restart` delivers a fix after a rollback. The next rollback returns to that fix, and replaces a restarted task.
+    app.run(0, "stack rollback app");
+    app.write("site/index", "fix");
+    app.run(0, "restart db");
+    app.write("site/index", "next");
+    app.run(0, "up --monitor");
+    app.run(0, "restart db");
+    let task = app.0.running("app_db")[0].id.clone();
+    app.run(0, "stack rollback app");
+    assert_eq!(app.shell("db", "cat /site/index"), "fix");
+    assert_ne!(app.0.running("app_db")[0].id, task);
+    for (command, expected) in [("up", "next"), ("volume undo app.site", "fix"), ("up", "next")] {
+        app.run(0, command);
+        assert_eq!(app.shell("db", "cat /site/index"), expected, "{command}");
+    }
 }

@@ -230,12 +230,12 @@ impl Dispatcher {
         }
     }
 
-    /// Resends the tasks that use the fallback files of these volumes, or whose files a rollback has ordered back.
+    /// Resends the tasks that use the fallback files of these volumes, or whose orders to roll files back may have changed.
     pub fn volumes_changed(&mut self, names: &[String], store: &Store) {
         for volume in names
             .iter()
             .filter_map(|name| store.volume(name))
-            .filter(|it| it.fallback_files.is_some() || it.file_rollback.is_some())
+            .filter(|it| it.fallback_files.is_some() || store.is_only_read(it))
         {
             let tasks = store.services_mounting(&volume.name).flat_map(|it| store.tasks_of_service(it.id));
             for task in tasks.filter(|task| task.is_live()) {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use swarm_model::{Delivery, ServiceSpec, Timestamp};
+use swarm_model::{Delivery, EventPayload, ServiceSpec, Task, Timestamp, Verb};
 
 use super::DeploymentBuilder;
 use crate::orchestrator::{TaskRun, rollback_repeats_work};
@@ -57,10 +57,19 @@ impl DeploymentBuilder<'_, '_> {
         let tasks = || self.store.tasks_of_service(service.id).map(|it| &**it);
         let force_update = service.spec.task.force_update;
         let is_unchanged = service.spec.task == swarm_model::TaskSpec { force_update, ..spec.task.clone() };
+        let is_restarted = |task: &Task| {
+            let mut events = self.store.audit().latest_changes().take_while(|it| it.time >= *since);
+            let name = format!("{}.{}", spec.name, task.slot);
+            events.any(|it| matches!(&it.payload, EventPayload::Change(it) if it.verb() == Verb::Restart && it.name == name))
+        };
         if is_unchanged
             && spec.schedule.is_none()
             && !rollback_repeats_work(service, tasks().map(TaskRun::from_task))
-            && tasks().any(|it| it.is_live() && it.revision == service.revision && it.created_at >= *since)
+            && tasks().any(|it| {
+                it.is_live()
+                    && it.revision == service.revision
+                    && (it.created_at >= *since || is_restarted(it))
+            })
         {
             spec.task.force_update = force_update + 1;
         }
