@@ -73,6 +73,6 @@ fn commands_continue_without_a_gap_unless_their_account_is_removed() {
     cluster.wait_output(1, &["exec", "box", "sh", "-c", "test -s /pid && ! kill -0 $(cat /pid)"], |it| {
         it.code == 0
     });
-    cluster.ctl_ok("exec box test ! -e /complete");
+    cluster.ctl_ok(&["exec", "box", "sh", "-c", "test ! -e /complete"]);
     cluster.finish();
 }
