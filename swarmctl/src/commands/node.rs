@@ -104,6 +104,11 @@ pub(super) async fn update(client: &Client, name: &str, found: v1::Node, change:
         warn_about_data(client, &found, &NodeEvent::LabelRemoved(key)).await?;
     }
     spec.labels.extend(label_add);
+    let is_active = |it: &v1::NodeSpec| it.availability() == v1::NodeAvailability::Active;
+    if is_active(&spec) && !found.spec.as_ref().is_some_and(is_active) {
+        // After an error, `status` still has its notice.
+        let _ = crate::deploy::project_paths::fallback::unpin_corrected(client, &found).await;
+    }
     let version = found.meta.map_or(0, |meta| meta.version);
     let request = v1::UpdateNodeRequest { node_id: found.id.clone(), version, spec: Some(spec) };
     client.nodes().update(request).await?;

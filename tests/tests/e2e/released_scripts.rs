@@ -219,4 +219,17 @@ fn read_only_project_files_follow_a_drain(app: &App) {
     set_availability("active");
     shows("live");
     app.up(&file).assert_stderr("site to the managers, so its services cannot run on another node");
+
+    fs::remove_file(app.directory.join("site/large")).unwrap();
+    app.up(&file);
+    set_availability("drain");
+    app.write("app.conf", "bad\n");
+    app.up(&file);
+    app.run("stack rollback conf");
+    set_availability("active");
+    shows("live");
+    set_availability("drain");
+    app.write("app.conf", "corrected\n");
+    set_availability("active");
+    shows("corrected");
 }

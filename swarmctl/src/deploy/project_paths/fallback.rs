@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
 
 use swarm_compose::cluster::{LocalPathKind, Stack};
 use swarm_compose::text_file;
@@ -12,9 +13,10 @@ use swarm_proto::v1;
 
 use super::choice::overlaps;
 use crate::client::Client;
+use crate::deploy::directory_stats::DirectoryStats;
 use crate::deploy::local_files;
 use crate::failure::Failure;
-use crate::older_managers;
+use crate::{local_node, older_managers};
 
 /// A directly mounted project path.
 #[derive(Debug, Clone)]
@@ -141,4 +143,38 @@ pub async fn store_files(client: &Client, paths: &[DirectPath]) {
             );
         }
     }
+}
+
+/// Call this before `node` becomes active. Services return to the paths that were corrected after their rolled-back
+/// deployment, which only a client on that node can see.
+pub async fn unpin_corrected(client: &Client, node: &v1::Node) -> Result<(), Failure> {
+    let volumes = client.list_volumes().await?;
+    for volume in volumes
+        .into_iter()
+        .filter(|it| it.has_pinned_files && it.owner_id == node.id && !it.services.is_empty())
+    {
+        let (source, name) =
+            (volume.directory.unwrap_or_default().path, volume.labels.get(swarm_model::Stack::LABEL));
+        let stack =
+            client.stacks().get(v1::GetStackRequest { name: name.cloned().unwrap_or_default() }).await?;
+        let revisions = stack.get_ref().revisions.iter();
+        let deployed_at = revisions.rev().nth(1).map(|it| UNIX_EPOCH + Duration::from_micros(it.at));
+        if local_node::find(client, vec![node], &[&source]).await?.is_some()
+            && DirectoryStats::scan(Path::new(&source)).is_ok_and(|it| it.last_modified > deployed_at)
+        {
+            let path = DirectPath {
+                volume: volume.name,
+                source,
+                may_change: false,
+                is_pinned: false,
+                is_deployed: true,
+            };
+            store_files(client, &[path]).await;
+        } else {
+            eprintln!(
+                "note: services keep the earlier copy of {source} since a rollback, until the next swarmctl up"
+            );
+        }
+    }
+    Ok(())
 }

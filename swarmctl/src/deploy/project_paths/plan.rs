@@ -138,8 +138,12 @@ impl<'a> PathPlan<'a> {
                 .iter()
                 .filter(|it| it.path == source && volume.services.contains(&it.service));
             let services: BTreeSet<_> = replaced.map(|it| &it.service).collect();
+            // Tasks that have failed over get the mount when they return.
+            let is_unpinned = volume.has_pinned_files
+                && !self.facts.is_one_off
+                && !self.facts.cluster.uses_fallback_files(node);
             if volume.directory.as_ref() != Some(&directory)
-                || volume.has_pinned_files && !self.facts.is_one_off
+                || is_unpinned
                 || !services.is_empty() && !path.is_written
             {
                 self.actions
