@@ -50,8 +50,12 @@ impl Watch {
     /// Starts watching the containers of a service, or all containers if `service_id` is empty.
     pub async fn open(cluster: &Cluster, service_id: &str) -> Result<Self> {
         let service_id = service_id.to_owned();
-        let request =
-            v1::WatchRequest { services: true, tasks: true, nodes: false, service_id: service_id.clone() };
+        let request = v1::WatchRequest {
+            services: true,
+            tasks: true,
+            service_id: service_id.clone(),
+            ..Default::default()
+        };
         let events = cluster.watch().watch(request).await?.into_inner();
         let (services, containers, changes) = Default::default();
         let mut watch = Self { cluster: cluster.clone(), service_id, events, services, containers, changes };
@@ -124,7 +128,7 @@ impl Watch {
                     self.containers.remove(&id).map(|it| ContainerChange { before: Some(it), after: None }),
                 );
             }
-            Event::Node(_) | Event::RemovedNodeId(_) | Event::Synced(_) => {}
+            Event::Node(_) | Event::RemovedNodeId(_) | Event::Synced(_) | Event::BatchEnd(_) => {}
         }
     }
 

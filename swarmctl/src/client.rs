@@ -1,6 +1,7 @@
 //! The channel that all gRPC clients share. With a context, it uses any reachable manager and reconnects on demand.
 
 mod lists;
+pub mod watch;
 
 use std::path::Path;
 use std::time::Duration;
@@ -207,6 +208,18 @@ impl Client {
         overview: overview_client::OverviewClient,
         logs: logs_client::LogsClient,
         task_streams: task_streams_client::TaskStreamsClient,
+    }
+
+    /// Returns what a deployment would change.
+    pub async fn plan_stack(
+        &self,
+        request: &v1::DeployStackRequest,
+    ) -> std::result::Result<v1::DeployStackResponse, tonic::Status> {
+        Ok(self
+            .stacks()
+            .deploy(v1::DeployStackRequest { dry_run: true, ..request.clone() })
+            .await?
+            .into_inner())
     }
 
     /// Retries during a leader change.

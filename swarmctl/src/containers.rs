@@ -14,12 +14,11 @@ use v1::update_status::State as UpdateState;
 
 use crate::cli::ContainerStatus;
 use crate::client::Client;
+use crate::client::watch::Watch;
 use crate::failure::{Failure, FailureCode, Result};
 
 pub const SERVICE_LABEL: &str = "com.docker.compose.service";
-pub const ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
-const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
-const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
+pub const ONE_OFF_LABEL: &str = Stack::COMPOSE_ONE_OFF_LABEL;
 
 /// The services of a stack and of its one-off containers, with their tasks.
 #[derive(Debug, Default)]
@@ -41,33 +40,43 @@ pub struct Container<'a> {
 
 impl ProjectState {
     pub async fn fetch(client: &Client, stack: &str) -> Result<Self> {
-        let client = client.snapshot();
+        if !client.has_listed_tasks() {
+            return Ok(Self::from_watch(stack, &Watch::stack(client, stack).await?));
+        }
         Ok(Self::new(stack, &client.list_services().await?, &client.list_tasks().await?))
     }
 
-    pub fn new(stack: &str, services: &[v1::Service], tasks: &[v1::Task]) -> Self {
-        let services: Vec<_> = services.iter().filter(|it| project_of(it) == Some(stack)).cloned().collect();
+    pub fn from_watch(stack: &str, watch: &Watch) -> Self {
+        Self::new(stack, watch.services.values(), watch.tasks.values())
+    }
+
+    pub fn new<'a>(
+        stack: &str,
+        services: impl IntoIterator<Item = &'a v1::Service>,
+        tasks: impl IntoIterator<Item = &'a v1::Task>,
+    ) -> Self {
+        let services: Vec<_> =
+            services.into_iter().filter(|it| project_of(it) == Some(stack)).cloned().collect();
         let ids: BTreeSet<&str> = services.iter().map(|service| service.id.as_str()).collect();
-        let tasks = tasks.iter().filter(|task| ids.contains(task.service_id.as_str())).cloned().collect();
+        let tasks =
+            tasks.into_iter().filter(|task| ids.contains(task.service_id.as_str())).cloned().collect();
         Self { stack: stack.to_owned(), services, tasks }
     }
 
-    /// Polls the state until `check` returns `None`. Otherwise `check` names what it waits for.
+    /// Waits until `check` returns `None`. Otherwise `check` names what it waits for.
     pub async fn wait_until(
         client: &Client,
         stack: &str,
         timeout: Duration,
         mut check: impl FnMut(&Self) -> Result<Option<String>>,
     ) -> Result<Self> {
-        let started = tokio::time::Instant::now();
-        loop {
-            let state = Self::fetch(client, stack).await?;
-            let Some(awaited) = check(&state)? else { return Ok(state) };
-            if started.elapsed() >= timeout {
-                return Err(Failure::new(FailureCode::Timeout, format!("timed out waiting for {awaited}"))
-                    .hint(format!("swarmctl explain stack {stack}")));
+        let mut watch = Watch::stack(client, stack).await?;
+        match watch.wait(timeout, |watch| check(&Self::from_watch(stack, watch))).await? {
+            None => Ok(Self::from_watch(stack, &watch)),
+            Some(awaited) => {
+                Err(Failure::new(FailureCode::Timeout, format!("timed out waiting for {awaited}"))
+                    .hint(format!("swarmctl explain stack {stack}")))
             }
-            tokio::time::sleep((started.elapsed() / 10).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)).await;
         }
     }
 

@@ -137,9 +137,8 @@ pub async fn require_previews(client: &Client, stack: &str) -> Result<()> {
     // Managers that know previews reject this one, because it has no name.
     let spec =
         v1::StackSpec { name: stack.to_owned(), preview: Some(Default::default()), ..Default::default() };
-    let probe =
-        v1::DeployStackRequest { spec: Some(spec), dry_run: true, keep_removed: true, ..Default::default() };
-    match client.stacks().deploy(probe).await {
+    let probe = v1::DeployStackRequest { spec: Some(spec), keep_removed: true, ..Default::default() };
+    match client.plan_stack(&probe).await {
         Ok(_) => Err(outdated_managers("the managers do not support previews")),
         Err(status) if crate::client::is_transient(&status) => Err(status.into()),
         Err(_) => Ok(()),

@@ -12,6 +12,7 @@ mod task_status;
 use std::pin::Pin;
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use futures_util::{Stream, StreamExt};
 use swarm_model::ReadinessPolicy;
 use swarm_proto::v1;
@@ -144,6 +145,13 @@ pub struct WaitSubject {
 /// A stream of watch events. A `None` item marks the end of the watch.
 type Events = Pin<Box<dyn Stream<Item = Option<v1::WatchEvent>> + Send>>;
 
+type OpenedWatch = std::result::Result<tonic::Response<tonic::Streaming<v1::WatchEvent>>, tonic::Status>;
+
+async fn open_watch(client: &Client, service_id: String) -> OpenedWatch {
+    let request = v1::WatchRequest { services: true, tasks: true, service_id, ..Default::default() };
+    client.retry(|| async { client.watch().watch(request.clone()).await }).await
+}
+
 /// Watches services and draws their progress. The caller decides when to stop.
 pub struct ProgressWatcher<'a> {
     client: &'a Client,
@@ -169,7 +177,6 @@ impl<'a> ProgressWatcher<'a> {
         args: &WaitArgs,
     ) -> Result<Self> {
         let started_at = Instant::now();
-        let count = services.len();
         // Without --timeout, wait past the readiness deadline, at which the managers decide the result.
         let deadline = services.iter().map(readiness::timeout).max().filter(|_| !goal.stops_tasks());
         let timeout = match deadline.filter(|_| args.timeout == ReadinessPolicy::DEFAULT_TIMEOUT) {
@@ -189,9 +196,9 @@ impl<'a> ProgressWatcher<'a> {
             redraw_ticks: tokio::time::interval(REDRAW_INTERVAL),
             ctrl_c: Box::pin(wait_for_ctrl_c()),
         };
-        for index in 0..count {
-            watcher.watch(index).await?;
-        }
+        let watches =
+            join_all(watcher.services.iter().map(|it| open_watch(client, it.service.id.clone()))).await;
+        watches.into_iter().enumerate().try_for_each(|(index, watch)| watcher.add_watch(index, watch))?;
         Ok(watcher)
     }
 
@@ -211,7 +218,8 @@ impl<'a> ProgressWatcher<'a> {
                     None => {
                         tokio::time::sleep(REDRAW_INTERVAL).await;
                         self.services[number] = ServiceProgress::new(self.services[number].service.clone());
-                        self.watch(number).await?;
+                        let watch = open_watch(self.client, self.services[number].service.id.clone()).await;
+                        self.add_watch(number, watch)?;
                     }
                 },
                 _ = self.redraw_ticks.tick() => draws = true,
@@ -279,11 +287,8 @@ impl<'a> ProgressWatcher<'a> {
         eprintln!("{notice}");
     }
 
-    async fn watch(&mut self, index: usize) -> Result<()> {
-        let service_id = self.services[index].service.id.clone();
-        let request = v1::WatchRequest { services: true, tasks: true, nodes: false, service_id };
-        let watched = self.client.retry(|| async { self.client.watch().watch(request.clone()).await });
-        match watched.await {
+    fn add_watch(&mut self, index: usize, watch: OpenedWatch) -> Result<()> {
+        match watch {
             Ok(events) => {
                 let end = futures_util::stream::once(std::future::ready(None));
                 let events = events.into_inner().map(std::result::Result::ok).chain(end);

@@ -101,9 +101,10 @@ async fn fetch_certificates(
     services: &[v1::Service],
 ) -> Result<BTreeMap<String, (Route, v1::RouteCertificate)>> {
     let deadline = Instant::now() + CERTIFICATE_WAIT_TIMEOUT;
+    let mut client = client.clone();
     loop {
-        let response = client.retry(|| async { client.routes().list(v1::ListRoutesRequest {}).await });
-        let routes = response.await?.into_inner().routes.into_iter();
+        let routes = client.snapshot().list_routes().await?.routes.into_iter();
+        client = client.live();
         let matching = routes.filter(|listed| services.iter().any(|service| service.id == listed.service_id));
         let matching =
             matching.filter_map(|listed| Some((Route::try_from(listed.route?).ok()?, listed.certificate?)));

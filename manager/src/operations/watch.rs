@@ -1,12 +1,14 @@
 //! Watches send all existing objects, then their changes. A slow client receives only the latest state of each object.
 //! A client that falls far behind is disconnected and must watch again.
 
+mod stack_filter;
 mod unsent;
 
 use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use swarm_manager_core::api::{ApiError, Change, ListNodes, ScopedChanges, TakeSnapshot, WatchSnapshot};
 use swarm_manager_core::interface::{Leadership, Publication};
 use swarm_model::{Principal, ServiceId};
@@ -15,6 +17,7 @@ use tokio::time::Instant;
 
 use super::{OperationError, Operations};
 use crate::engine::Engine;
+use stack_filter::StackFilter;
 use unsent::UnsentChanges;
 
 /// The maximum number of changes in a client's channel. Further changes are coalesced per object.
@@ -22,7 +25,7 @@ const MAX_QUEUED_CHANGES: usize = 256;
 /// The time limit for a client to accept one change.
 const READER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A change and its Raft index. `None` marks the end of the initial snapshot.
+/// A change and its Raft index. `None` marks the end of the initial snapshot, or of a batch.
 pub type WatchItem = Result<(u64, Option<Change>), OperationError>;
 
 #[derive(Debug, Clone)]
@@ -32,6 +35,9 @@ pub struct WatchFilter {
     pub nodes: bool,
     /// Limits services and tasks to this service.
     pub service: Option<ServiceId>,
+    pub stack: Option<String>,
+    /// Whether the watcher is told each time that it has received all changes.
+    pub mark_batches: bool,
 }
 
 impl Operations {
@@ -52,6 +58,7 @@ impl Operations {
             engine: self.engine.clone(),
             by: by.clone(),
             scoped,
+            stack: filter.stack.clone().map(StackFilter::new),
             filter,
             outgoing,
             publications,
@@ -76,6 +83,7 @@ struct WatchSession {
     engine: Engine,
     by: Principal,
     scoped: Option<ScopedChanges>,
+    stack: Option<StackFilter>,
     filter: WatchFilter,
     outgoing: mpsc::Sender<WatchItem>,
     publications: broadcast::Receiver<Arc<Publication>>,
@@ -83,6 +91,10 @@ struct WatchSession {
 }
 
 impl WatchSession {
+    fn includes(&mut self, change: &Change) -> bool {
+        self.stack.as_mut().is_none_or(|it| it.includes(change)) && self.filter.includes(change)
+    }
+
     async fn enqueue(
         &mut self,
         publication: &Publication,
@@ -94,7 +106,7 @@ impl WatchSession {
             let nodes = if has_nodes { self.engine.query_as(&self.by, ListNodes).await? } else { Vec::new() };
             changes = scoped.limit(&changes, &nodes).into();
         }
-        for change in changes.iter().filter(|change| self.filter.includes(change)) {
+        for change in changes.iter().filter(|change| self.includes(change)) {
             unsent.enqueue(publication.index, change);
         }
         if unsent.is_full() { Err(slow_reader_error()) } else { Ok(()) }
@@ -102,9 +114,9 @@ impl WatchSession {
 
     /// Runs the watch, and returns the reason why it stopped.
     async fn run(mut self, start: WatchSnapshot) -> OperationError {
-        let WatchSnapshot { mut sequence, index, changes } = start;
-        let selected = changes.into_iter().filter(|change| self.filter.includes(change)).map(Some);
-        for change in selected.chain([None]) {
+        let WatchSnapshot { mut sequence, index, mut changes } = start;
+        changes.retain(|change| self.includes(change));
+        for change in changes.into_iter().map(Some).chain([None]) {
             if self.outgoing.send_timeout(Ok((index, change)), READER_TIMEOUT).await.is_err() {
                 return slow_reader_error();
             }
@@ -143,12 +155,18 @@ impl WatchSession {
                     last_sent_at = Instant::now();
                     if let Some((index, change)) = unsent.dequeue() {
                         room.send(Ok((index, Some(change))));
+                        if self.filter.mark_batches
+                            && unsent.is_empty()
+                            && self.outgoing.send_timeout(Ok((index, None)), READER_TIMEOUT).await.is_err()
+                        {
+                            return slow_reader_error();
+                        }
                     }
                 }
                 () = tokio::time::sleep_until(last_sent_at + READER_TIMEOUT), if !unsent.is_empty() => {
                     return slow_reader_error();
                 }
-                _ = leadership.wait_for(|now| matches!(now, Leadership::Follower { .. })) => {
+                () = leadership.wait_for(|now| matches!(now, Leadership::Follower { .. })).map(drop) => {
                     return unavailable_error("this manager is no longer the leader; restart the watch");
                 }
             }

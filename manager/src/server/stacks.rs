@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use swarm_manager_core::api::{
-    ChangeAction, ClientIntent, CreateFile, DeployStack, DeploymentView, GetStack, ListSilentCopies,
-    ListStacks, PreviewRequest, RemoveStack, RollbackStack, StackChange, StackSpec, StackView, VerifyStack,
-    VerifyStep,
+    ChangeAction, ClientIntent, CountDefaults, CreateFile, DeployStack, DeploymentView, ExitedPolicy,
+    GetStack, ListSilentCopies, ListStacks, PreviewRequest, RemoveStack, RollbackStack, StackChange,
+    StackSpec, StackView, TaskIntent, VerifyStack, VerifyStep,
 };
 use swarm_model::{
     BackupSchedule, FieldChange, FieldValue, FileKind, RevisionOutcome, Stack, StackRevision, legacy_text,
@@ -66,6 +66,7 @@ impl Stacks for Operations {
                 is_draft: request.dry_run && request.list_image_volumes,
                 unmount_volumes: request.unmount_volumes.into_iter().collect(),
                 project: project.unwrap_or_default().try_into().map_err(from_convert_error)?,
+                tasks: task_intent(request.tasks.unwrap_or_default())?.into(),
             },
             preview: preview.map(|v1::PreviewSpec { of, name, ttl_ms }| PreviewRequest {
                 of,
@@ -147,6 +148,28 @@ impl Stacks for Operations {
     }
 }
 
+fn task_intent(wire: v1::TaskIntent) -> Result<TaskIntent, Status> {
+    let exited = match v1::task_intent::Exited::try_from(wire.exited) {
+        Ok(v1::task_intent::Exited::Keep) => ExitedPolicy::Keep,
+        Ok(v1::task_intent::Exited::Rerun) => ExitedPolicy::Rerun,
+        Ok(v1::task_intent::Exited::Start) => ExitedPolicy::Start,
+        Err(_) => return Err(Status::invalid_argument("invalid request: unknown value of tasks.exited")),
+    };
+    let mut other_count_defaults = BTreeMap::new();
+    for (service, it) in wire.other_count_defaults {
+        let restart = it.restart.unwrap_or_default().try_into().map_err(from_convert_error)?;
+        other_count_defaults.insert(service, CountDefaults { restart, keep_unhealthy: it.keep_unhealthy });
+    }
+    Ok(TaskIntent {
+        recreate: wire.recreate.into_iter().collect(),
+        renew_anonymous_volumes: wire.renew_anonymous_volumes.into_iter().collect(),
+        no_recreate: wire.no_recreate,
+        no_start: wire.no_start,
+        exited,
+        other_count_defaults,
+    })
+}
+
 /// Converts an expected version, where 0 means any version.
 fn expected_version(version: u64) -> Option<u64> {
     Some(version).filter(|version| *version != 0)
@@ -157,6 +180,7 @@ fn wire_deployment(view: DeploymentView) -> v1::DeployStackResponse {
         stack: view.stack.as_ref().map(wire_stack),
         changes: view.changes.into_iter().map(wire_change).collect(),
         warnings: view.warnings,
+        reruns: view.reruns,
         image_volumes: BTreeMap::new(),
     }
 }

@@ -29,7 +29,8 @@ impl Watch for WatchCalls {
     type WatchStream = ResponseStream<v1::WatchEvent>;
 
     async fn watch(&self, request: Request<v1::WatchRequest>) -> Reply<Self::WatchStream> {
-        let (by, v1::WatchRequest { services, tasks, nodes, service_id }) = split_principal(request)?;
+        let (by, v1::WatchRequest { services, tasks, nodes, service_id, stack, mark_batches }) =
+            split_principal(request)?;
         let service = match service_id.as_str() {
             "" => None,
             id => Some(id.parse().map_err(|error| Status::invalid_argument(format!("{error}")))?),
@@ -40,11 +41,15 @@ impl Watch for WatchCalls {
                 "too many clients are watching for changes on this manager; retry later",
             )
         })?;
-        let item =
-            self.operations.watch(&by, WatchFilter { services, tasks, nodes, service }, permit).await?;
-        Ok(stream_response(item, |item| {
+        let stack = Some(stack).filter(|name| !name.is_empty());
+        let filter = WatchFilter { services, tasks, nodes, service, stack, mark_batches };
+        Ok(stream_response(self.operations.watch(&by, filter, permit).await?, move |item| {
             let (index, change) = item?;
-            Ok(v1::WatchEvent { index, event: views::wire_change(change.as_ref()) })
+            let event = match change {
+                None if mark_batches => Some(v1::watch_event::Event::BatchEnd(true)),
+                change => views::wire_change(change.as_ref()),
+            };
+            Ok(v1::WatchEvent { index, event })
         }))
     }
 }

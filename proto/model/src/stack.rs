@@ -124,6 +124,8 @@ impl Stack {
     pub const LABEL: &str = "com.docker.stack.namespace";
     /// Docker Compose's label for the objects of a project. The value is the project's name.
     pub const COMPOSE_PROJECT_LABEL: &str = "com.docker.compose.project";
+    /// Docker Compose's container label that is `True` for a container of `compose run`.
+    pub const COMPOSE_ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
     /// The default names of a Compose file, in order of preference.
     pub const COMPOSE_FILES: [&str; 4] =
         ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];

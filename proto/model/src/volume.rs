@@ -80,6 +80,9 @@ pub struct Volume {
     /// When the volume last started empty because its node was lost and no backup was restored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub emptied_at: Option<Timestamp>,
+    /// After a deployment has renewed the volume, the earlier owner until it has removed the data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub renewed_from: Option<NodeId>,
 }
 
 /// A replica of a volume on another node, a few seconds behind the original.
@@ -141,7 +144,13 @@ impl Volume {
             is_unwritten: false,
             warm_group: None,
             emptied_at: None,
+            renewed_from: None,
         }
+    }
+
+    /// Whether the volume has had no owner yet, so that its stale copies hold the data of an earlier volume of that name.
+    pub fn is_new(&self) -> bool {
+        self.owner.node.is_none() && (self.owner.epoch == self.version || self.renewed_from.is_some())
     }
 
     pub fn has_stale_copy_on(&self, node: NodeId) -> bool {

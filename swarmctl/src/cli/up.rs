@@ -143,6 +143,7 @@ pub struct UpOptions {
     pub no_start: bool,
     pub no_recreate: bool,
     pub recreates_dependencies: bool,
+    pub renews_anonymous_volumes: bool,
     /// Whether the exit of a container ends the command.
     pub expects_exits: bool,
     pub transient: TransientServices,

@@ -32,6 +32,7 @@ lists! {
     get_proxy -> v1::ProxyStatus = clusters.get_proxy(v1::GetProxyRequest {});
     list_nodes -> Vec<v1::Node> = nodes.list(v1::ListNodesRequest {}).nodes;
     list_operators -> Vec<v1::Operator> = operators.list(v1::ListOperatorsRequest {}).operators;
+    list_routes -> v1::ListRoutesResponse = routes.list(v1::ListRoutesRequest {});
     list_services -> Vec<v1::Service> = services.list(v1::ListServicesRequest {}).services;
     list_stacks -> Vec<v1::Stack> = stacks.list(v1::ListStacksRequest {}).stacks;
     list_tasks -> Vec<v1::Task> = tasks.list(v1::ListTasksRequest::default()).tasks;
@@ -49,12 +50,17 @@ impl Client {
         Self { snapshot: None, ..self.clone() }
     }
 
+    /// Whether [`Self::list_tasks`] needs no request.
+    pub fn has_listed_tasks(&self) -> bool {
+        self.snapshot.as_ref().is_some_and(|it| it.list_tasks.initialized())
+    }
+
     pub async fn list_service_specs(&self) -> Result<Vec<v1::ServiceSpec>> {
         Ok(self.list_services().await?.into_iter().filter_map(|service| service.spec).collect())
     }
 
     pub async fn tasks_of(&self, service_id: &str) -> Result<Vec<v1::Task>> {
         let request = v1::ListTasksRequest { service_id: service_id.to_owned(), ..Default::default() };
-        Ok(self.tasks().list(request).await?.into_inner().tasks)
+        Ok(self.retry(|| async { self.tasks().list(request.clone()).await }).await?.into_inner().tasks)
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use swarm_model::SystemFields;
+use swarm_model::{Lifecycle, SystemFields};
 use swarm_proto::v1;
 use v1::dependency::Condition;
 use v1::update_status::State as UpdateState;
@@ -301,7 +301,7 @@ async fn stop_silently(
     await_stop(client, stack, &names, timeout).await
 }
 
-/// Waits until the managers have stopped all tasks of the stopped services, and their containers have exited.
+/// Waits until the managers have stopped all tasks of the stopped ones among the services, and their containers have exited.
 pub async fn await_stop(client: &Client, stack: &str, names: &[String], timeout: Duration) -> Result<()> {
     if names.is_empty() {
         return Ok(());
@@ -312,7 +312,8 @@ pub async fn await_stop(client: &Client, stack: &str, names: &[String], timeout:
             let is_job = service.spec.as_ref().is_some_and(|spec| Mode::from_spec(spec).is_job());
             state.tasks_of(service).any(|it| is_up(it) || it.is_live() || !is_job && has_exited_by_itself(it))
         };
-        let active = names.iter().filter_map(|name| state.service(name)).find(is_active);
+        let services = names.iter().filter_map(|name| state.service(name));
+        let active = services.filter(|it| it.current_lifecycle() == Lifecycle::Stopped).find(is_active);
         Ok(active.map(|service| format!("{} to stop", service.name())))
     };
     ProjectState::wait_until(client, stack, timeout, check).await.map(drop)

@@ -1,8 +1,10 @@
 //! Carries out a prepared deployment.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use futures_util::TryFutureExt;
 use swarm_proto::v1;
+use swarm_proto::v1::task_intent::Exited;
 
 use super::images::BuildPurpose;
 use super::prepare::{PreparedDeployment, prepare};
@@ -10,12 +12,14 @@ use super::progress::{self, FollowUntil, Rollout};
 use super::project_paths::{self, fallback, remote};
 use super::seed_volumes::edits::{confirm_deliveries, copy_edits};
 use super::summary::print_summary;
-use super::{colocated_members, preview, seed_volumes, up_options};
-use crate::cli::DeployArgs;
+use super::{colocated_members, intent, older_clusters, preview, seed_volumes, up_options};
+use crate::cli::{DeployArgs, WaitArgs};
 use crate::client::Client;
 use crate::containers::startup::{self, StartGoal, Startup};
 use crate::failure::{Failure, FailureCode, Result};
-use crate::services::reruns::Reruns;
+use crate::services::reruns::await_reruns;
+
+const RENEWAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How a deployment treats unchanged services that have completed.
 pub enum ExitedServicePolicy {
@@ -40,7 +44,7 @@ pub async fn deploy(
         (prepared.changes.clone(), std::mem::take(&mut prepared.new_upload_volumes));
     let deployed = async {
         let rejection = copy_data(client, args, &mut prepared).await?;
-        if stack_args.project.mode.is_exact() || stack_args.up.no_start {
+        if intent::exited_policy(stack_args) == Exited::Start {
             start_containers(client, args, &mut prepared).await?;
         } else {
             roll_out(client, args, &mut prepared, until, exited, started).await?;
@@ -86,37 +90,45 @@ async fn copy_data(
     if let Some(copy) = prepared.data_copy.take() {
         copy.run(client, &spec, quiet).await?;
     }
-    up_options::set_stop_timeout(client, &args.stack_args.up, &prepared.changes).await?;
+    up_options::set_stop_timeout(client, &args.stack_args.up, prepared.current.as_ref(), &prepared.changes)
+        .await?;
     let deployed_paths: Vec<_> = prepared.direct_paths.extract_if(.., |it| it.is_deployed).collect();
     fallback::store_files(client, &deployed_paths).await;
     Ok(rejection)
 }
 
 /// Sends the request, unless the stack is as requested already.
-async fn send(
+pub(super) async fn send(
     client: &Client,
     prepared: &mut PreparedDeployment,
     keep_failed: bool,
-    reruns: bool,
-) -> Result<v1::Stack> {
-    let is_unchanged = prepared.is_unchanged && !reruns;
+    exited: Exited,
+    wait: &WaitArgs,
+) -> Result<v1::DeployStackResponse> {
+    let PreparedDeployment { request, current, changes, .. } = prepared;
+    request.tasks.iter_mut().for_each(|it| it.set_exited(exited));
+    let (own_reruns, has_reruns) = match request.tasks {
+        Some(_) => (Vec::new(), exited != Exited::Keep && !prepared.reruns.is_empty()),
+        None => {
+            older_clusters::run_exited(client, request, (current.as_ref(), changes), exited, wait.timeout)
+                .await?
+        }
+    };
     // The request confirms a rollback, so that the managers do not try the failed release again.
     let is_final =
         |it: &v1::Stack| !matches!(it.state(), v1::stack::State::Failed | v1::stack::State::RolledBack);
-    let stack = match prepared.current.clone().filter(|it| is_unchanged && is_final(it)) {
-        Some(stack) => stack,
+    let mut response = match current.clone().filter(|it| prepared.is_unchanged && !has_reruns && is_final(it))
+    {
+        stack @ Some(_) => v1::DeployStackResponse { stack, ..Default::default() },
         None => {
-            let request = v1::DeployStackRequest { dry_run: false, keep_failed, ..prepared.request.clone() };
-            client
-                .stacks()
-                .deploy(request)
-                .await
-                .map_err(deployment_failure)?
-                .into_inner()
-                .stack
-                .unwrap_or_default()
+            let request = v1::DeployStackRequest { dry_run: false, keep_failed, ..request.clone() };
+            client.stacks().deploy(request).await.map_err(deployment_failure)?.into_inner()
         }
     };
+    response.reruns.extend(own_reruns);
+    for name in response.reruns.iter().filter(|_| exited == Exited::Rerun && !wait.quiet) {
+        eprintln!("{name} has exited and runs again");
+    }
     prepared.holds.release(client).await;
     fallback::store_files(client, &prepared.direct_paths).await;
     if let Some(project) = prepared.request.spec.as_ref().and_then(|it| it.project.as_ref()) {
@@ -124,7 +136,33 @@ async fn send(
             .await
             .map_err(|it| explain_disconnect(it, "continues"))?;
     }
-    Ok(stack)
+    if prepared.request.tasks.as_ref().is_some_and(|it| !it.renew_anonymous_volumes.is_empty()) {
+        await_renewals(client, &response.changes, wait.timeout)
+            .await
+            .map_err(|it| explain_disconnect(it, "continues"))?;
+    }
+    Ok(response)
+}
+
+/// Waits until the old data has left the renewed volumes, so that the next command can fill them or undo the renewal.
+async fn await_renewals(client: &Client, changes: &[v1::Change], timeout: Duration) -> Result<()> {
+    let is_pending = |volume: &v1::Volume| {
+        changes.iter().any(|it| it.kind == "volume" && it.name == volume.name)
+            && volume.owner_id.is_empty()
+            && volume.copies.iter().any(|it| it.being_deleted && it.node_state() != v1::NodeState::Down)
+    };
+    let started = Instant::now();
+    while let Some(volume) = client.snapshot().list_volumes().await?.into_iter().find(is_pending) {
+        if started.elapsed() >= timeout {
+            let message = format!(
+                "timed out waiting for volume {} to be renewed; the deployment continues",
+                volume.name
+            );
+            return Err(Failure::new(FailureCode::Timeout, message).hint("swarmctl status"));
+        }
+        tokio::time::sleep(RENEWAL_POLL_INTERVAL).await;
+    }
+    Ok(())
 }
 
 /// Deploys as Compose does: waits until the containers have started or were created, whatever becomes of them.
@@ -136,12 +174,9 @@ async fn start_containers(
     let v1::StackSpec { name, services, .. } = prepared.request.spec.clone().unwrap_or_default();
     let (timeout, startup) = (args.wait.timeout, Startup::begin(client).await?);
     let names: Vec<String> = services.iter().map(|spec| spec.name.clone()).collect();
-    let has_exited = startup::stop_exited(client, &name, &names, timeout).await?;
-    send(client, prepared, true, has_exited).await?;
+    send(client, prepared, true, Exited::Start, &args.wait).await?;
     if args.stack_args.up.no_start {
-        let stopped: Vec<_> =
-            services.into_iter().filter(|spec| spec.stopped).map(|spec| spec.name).collect();
-        return startup::await_stop(client, &name, &stopped, timeout).await;
+        return startup::await_stop(client, &name, &names, timeout).await;
     }
     if args.wait.detach {
         return Ok(());
@@ -159,7 +194,7 @@ async fn roll_out(
     exited: ExitedServicePolicy,
     started: Instant,
 ) -> Result<()> {
-    let PreparedDeployment { request, current, changes, monitored_services, planned_from, .. } = prepared;
+    let PreparedDeployment { request, current, changes, monitored_services, .. } = prepared;
     let requested = request.spec.clone().unwrap_or_default().services;
     let supersedes_previous =
         current.as_ref().is_some_and(|stack| stack.state() == v1::stack::State::Deploying);
@@ -167,27 +202,26 @@ async fn roll_out(
         supersedes_previous || changes.iter().any(|it| it.kind == "service" && it.name == *name)
     };
     let until = if monitored_services.iter().any(is_awaited) { FollowUntil::MonitoringDone } else { until };
-    let reruns = match exited {
-        ExitedServicePolicy::Rerun => {
-            Reruns::plan(planned_from, request, current.as_ref(), changes)
-                .await?
-                .start(client, wait.quiet)
-                .await?
-        }
-        ExitedServicePolicy::Keep => Reruns::default(),
+    let exited = match exited {
+        ExitedServicePolicy::Rerun => Exited::Rerun,
+        ExitedServicePolicy::Keep => Exited::Keep,
     };
-    let stack = send(client, prepared, *keep_failed, reruns.are_in_request).await?;
+    let v1::DeployStackResponse { stack, reruns, .. } =
+        send(client, prepared, *keep_failed, exited, wait).await?;
     let rollout = Rollout {
         changes: &prepared.changes,
         undelivered: &prepared.undelivered,
         supersedes_previous,
         until,
     };
-    let follow = progress::follow(client, stack, &requested, &rollout, started, wait);
-    reruns
-        .wait_with_rollout(client, follow, &requested, wait)
-        .await
-        .map_err(|it| explain_disconnect(it, "continues"))
+    let follow = progress::follow(client, stack.unwrap_or_default(), &requested, &rollout, started, wait);
+    let reruns = await_reruns(client, &reruns, &requested, wait);
+    // The result of a rollout includes that of its reruns.
+    let result = match supersedes_previous || !prepared.changes.is_empty() {
+        true => follow.and_then(|()| reruns).await,
+        false => reruns.and_then(|()| follow).await,
+    };
+    result.map_err(|it| explain_disconnect(it, "continues"))
 }
 
 /// Says what becomes of a deployment whose request was sent, if the cluster is out of reach.

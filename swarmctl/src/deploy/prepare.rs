@@ -12,7 +12,9 @@ use super::project_paths::remote::RemotePath;
 use super::project_paths::{self, MountHolds, PathActions};
 use super::seed_volumes::edits::PendingEdits;
 use super::seed_volumes::{self, VolumeSeed, Volumes, Workspace};
-use super::{name_clash, recreation, refresh, request, run_mounts, secret_commands, traefik, up_options};
+use super::{
+    intent, name_clash, older_clusters, refresh, request, run_mounts, secret_commands, traefik, up_options,
+};
 use crate::cli::{Pull, StackSpecArgs};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
@@ -44,8 +46,8 @@ pub struct PreparedDeployment {
     pub data_copy: Option<DataCopy>,
     /// Release these once the request has been sent, or has failed.
     pub holds: MountHolds,
-    /// Has the lists from which the deployment was planned.
-    pub planned_from: Client,
+    /// The exited services that would run again.
+    pub reruns: Vec<String>,
 }
 
 /// A project as a stack whose images are not built yet, and the volumes that the translation assumed.
@@ -143,8 +145,9 @@ async fn build_and_plan(
     }
     let is_deployment = matches!(purpose, BuildPurpose::Deployment);
     provide_images(client, stack_args, &project, &mut stack, purpose, quiet).await?;
-    force_recreate(client, &mut stack, stack_args, services, &host_paths.remounted_services).await?;
+    let intent = intent::task_intent(&stack, stack_args, services, &host_paths.remounted_services);
     let mut request = dry_run_request(stack_args, services, &project, &mut stack);
+    request.tasks = older_clusters::adapt_intent(client, &mut stack, intent).await?;
     let (mut workspace, conversion) =
         (Workspace::new(&project, stack_args.merge_local_files), &host_paths.conversion);
     // A transient mount may become an upload, which leaves the data in its directory.
@@ -199,7 +202,7 @@ async fn build_and_plan(
         preview: project.preview,
         data_copy,
         holds: std::mem::take(holds),
-        planned_from: client.clone(),
+        reruns: response.reruns,
     })
 }
 
@@ -251,13 +254,11 @@ async fn plan(
     request: &mut v1::DeployStackRequest,
     volumes: &Volumes,
 ) -> Result<v1::DeployStackResponse> {
-    let response = request::dry_run(client, stack, request, stack_args.images.pull, volumes).await?;
-    if !recreation::adjust(client, &stack_args.up, stack, request, &response.changes).await? {
-        return Ok(response);
+    let plan = request::dry_run(client, stack, request, stack_args.images.pull, volumes).await?;
+    match request.tasks {
+        Some(_) => Ok(plan),
+        None => older_clusters::complete_plan(client, &stack_args.up, stack, request, plan).await,
     }
-    let adjusted = client.stacks().deploy(request.clone()).await?.into_inner();
-    let warnings = if stack_args.up.no_recreate { adjusted.warnings } else { response.warnings };
-    Ok(v1::DeployStackResponse { warnings, ..adjusted })
 }
 
 /// Returns a request whose spec has no objects yet.
@@ -275,6 +276,7 @@ fn dry_run_request(
         keep_removed: !stack_args.remove_orphans || !services.is_empty(),
         keep: std::mem::take(&mut stack.inactive_services),
         keep_failed: false,
+        tasks: None,
         version: 0,
         ask_registries: stack_args.images.pull == Pull::Always,
         list_image_volumes: false,
@@ -299,38 +301,6 @@ fn add_origin_labels(stack: &mut cluster::Stack, origin: &str) {
     for labels in service_labels.chain(stack.volumes.values_mut().map(|volume| &mut volume.labels)) {
         labels.set_origin(Some(&origin.to_owned()));
     }
-}
-
-/// Forces the replacement of the tasks that the flags select, and of the `remounted` services.
-///
-/// A scheduled job is selected only by its name, because a forced update runs it immediately.
-async fn force_recreate(
-    client: &Client,
-    stack: &mut cluster::Stack,
-    stack_args: &StackSpecArgs,
-    named: &[String],
-    remounted: &[String],
-) -> Result<()> {
-    let is_selected = |name: &String, member: &cluster::StackService| {
-        let (name, is_unscheduled) =
-            (member.pre_start_of.as_ref().unwrap_or(name), member.spec.schedule.is_none());
-        let is_forced = match named {
-            [] => stack_args.force_recreate && is_unscheduled,
-            _ if named.contains(name) => stack_args.force_recreate,
-            _ => stack_args.up.recreates_dependencies && is_unscheduled,
-        };
-        is_forced || remounted.contains(name)
-    };
-    if !stack.services.iter().any(|(name, member)| is_selected(name, member)) {
-        return Ok(());
-    }
-    let specs = client.list_service_specs().await?;
-    for (_, member) in stack.services.iter_mut().filter(|(name, member)| is_selected(name, member)) {
-        let current = specs.iter().find(|spec| spec.name == member.spec.name);
-        let forced = current.and_then(|spec| spec.task.as_ref()).map_or(0, |task| task.force_update);
-        member.spec.task.force_update = forced + 1;
-    }
-    Ok(())
 }
 
 /// Loads the selected services of the project, and creates the undeclared volumes that `compose run -v` names.

@@ -2,18 +2,19 @@
 
 use swarm_model::SystemFields;
 use swarm_proto::v1;
+use swarm_proto::v1::task_intent::Exited;
 
+use super::apply::send;
 use super::images::BuildPurpose;
 use super::prepare::{PreparedDeployment, prepare};
 use super::progress::{self, FollowUntil, Rollout};
-use super::project_paths::MountHolds;
-use super::seed_volumes;
 use super::seed_volumes::edits::copy_edits;
+use super::{intent, seed_volumes};
 use crate::cli::{StackSpecArgs, WaitArgs};
 use crate::client::Client;
-use crate::containers::startup::{self, StartGoal, Startup};
+use crate::containers::startup::{StartGoal, Startup};
 use crate::failure::{Failure, Result};
-use crate::services::reruns::{self, Reruns};
+use crate::services::reruns;
 
 /// Deploys the networks, volumes, secrets and configs of `service` and, optionally, its dependencies.
 ///
@@ -27,9 +28,8 @@ pub async fn deploy_prerequisites(
 ) -> Result<(v1::ServiceSpec, v1::StackSpec)> {
     let mut prepared =
         prepare(client, stack_args, &[service.to_owned()], BuildPurpose::Deployment, wait.quiet).await?;
-    let mut holds = std::mem::take(&mut prepared.holds);
-    let deployed = deploy(client, stack_args, service, with_dependencies, prepared, &mut holds, wait).await;
-    holds.release(client).await;
+    let deployed = deploy(client, stack_args, service, with_dependencies, &mut prepared, wait).await;
+    prepared.holds.release(client).await;
     deployed
 }
 
@@ -38,19 +38,10 @@ async fn deploy(
     stack_args: &StackSpecArgs,
     service: &str,
     with_dependencies: bool,
-    prepared: PreparedDeployment,
-    holds: &mut MountHolds,
+    prepared: &mut PreparedDeployment,
     wait: &WaitArgs,
 ) -> Result<(v1::ServiceSpec, v1::StackSpec)> {
-    let PreparedDeployment {
-        mut request,
-        current,
-        volume_seeds,
-        edits,
-        new_upload_volumes,
-        monitored_services,
-        ..
-    } = prepared;
+    let PreparedDeployment { request, volume_seeds, edits, holds, .. } = prepared;
     let full_spec = request.spec.clone().unwrap_or_default();
     let spec = request.spec.get_or_insert_default();
     // A one-off container does not renew the expiry.
@@ -63,75 +54,55 @@ async fn deploy(
         spec.services.clear();
     }
     detach_anonymous_volumes(&mut own, &spec.volumes);
+    let services: Vec<String> = spec.services.iter().map(|spec| spec.name.clone()).collect();
     // Dry-run first: a changed secret or config would also update other running services, which is rejected.
-    let v1::DeployStackResponse { changes, warnings, .. } =
-        client.stacks().deploy(request.clone()).await?.into_inner();
+    let v1::DeployStackResponse { changes, warnings, .. } = client.plan_stack(request).await?;
     warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-    super::prepare::check_run_changes(service, &request, &changes)?;
-    seed_volumes::refill::hold_users(client, &volume_seeds, holds).await?;
-    seed_volumes::fill_volumes(client, &full_spec, volume_seeds, wait.quiet).await?;
+    super::prepare::check_run_changes(service, request, &changes)?;
+    seed_volumes::refill::hold_users(client, volume_seeds, holds).await?;
+    seed_volumes::fill_volumes(client, &full_spec, std::mem::take(volume_seeds), wait.quiet).await?;
     if with_dependencies {
         seed_volumes::place_shared_volumes(client, &full_spec).await?;
     }
-    copy_edits(client, edits, true).await?;
-    request.dry_run = false;
-    if stack_args.project.mode.is_exact() {
+    copy_edits(client, std::mem::take(edits), true).await?;
+    // A one-off container leaves the fallback files as they are.
+    (prepared.changes, prepared.is_unchanged, prepared.direct_paths) = (changes, false, Vec::new());
+    if intent::exited_policy(stack_args) == Exited::Start {
         let conditions = if with_dependencies { own.depends_on.clone() } else { Vec::new() };
-        start_dependencies(client, request, conditions, holds, wait).await?;
+        let (goal, startup) =
+            (StartGoal { services, conditions, until_healthy: false }, Startup::begin(client).await?);
+        send(client, prepared, true, Exited::Start, wait).await?;
+        startup.finish(client, &full_spec.name, &goal, wait.timeout).await?;
     } else {
-        Reruns::plan(client, &mut request, current.as_ref(), &changes)
-            .await?
-            .start(client, wait.quiet)
-            .await?;
-        let until =
-            if monitored_services.is_empty() { FollowUntil::SETTLED } else { FollowUntil::MonitoringDone };
-        roll_out_dependencies(client, request, &own, until, holds, wait).await?;
+        let response = send(client, prepared, false, Exited::Rerun, wait).await?;
+        if !services.is_empty() {
+            await_rollout(client, prepared, response, wait).await?;
+            reruns::await_dependencies(client, &own, wait).await?;
+        }
     }
     use_deployed_files(client, &mut own).await?;
-    seed_volumes::print_locations(client, &full_spec.name, &new_upload_volumes).await;
+    seed_volumes::print_locations(client, &full_spec.name, &prepared.new_upload_volumes).await;
     Ok((own, full_spec))
 }
 
-async fn roll_out_dependencies(
+async fn await_rollout(
     client: &Client,
-    request: v1::DeployStackRequest,
-    own: &v1::ServiceSpec,
-    until: FollowUntil,
-    holds: &mut MountHolds,
+    prepared: &PreparedDeployment,
+    response: v1::DeployStackResponse,
     wait: &WaitArgs,
 ) -> Result<()> {
-    let has_dependencies = request.spec.as_ref().is_some_and(|spec| !spec.services.is_empty());
-    let response = client.stacks().deploy(request).await?.into_inner();
-    holds.release(client).await;
     let stack = response.stack.unwrap_or_default();
-    if !has_dependencies {
+    // Do not wait for an unchanged stack that failed earlier, because the one-off command may be the repair.
+    if response.changes.is_empty() && stack.state() == v1::stack::State::Failed {
         return Ok(());
     }
-    // Do not wait for an unchanged stack that failed earlier, because the one-off command may be the repair.
-    if !(response.changes.is_empty() && stack.state() == v1::stack::State::Failed) {
-        let rollout =
-            Rollout { changes: &response.changes, undelivered: &[], supersedes_previous: false, until };
-        progress::await_rollout(client, stack, &rollout, wait).await?;
-    }
-    reruns::await_dependencies(client, own, wait).await
-}
-
-/// Starts the dependencies as `up -d` does in exact mode, and waits for the `conditions` on them.
-async fn start_dependencies(
-    client: &Client,
-    request: v1::DeployStackRequest,
-    conditions: Vec<v1::Dependency>,
-    holds: &mut MountHolds,
-    wait: &WaitArgs,
-) -> Result<()> {
-    let v1::StackSpec { name, services, .. } = request.spec.clone().unwrap_or_default();
-    let services = services.into_iter().map(|spec| spec.name).collect();
-    let (goal, startup) =
-        (StartGoal { services, conditions, until_healthy: false }, Startup::begin(client).await?);
-    startup::stop_exited(client, &name, &goal.services, wait.timeout).await?;
-    client.stacks().deploy(v1::DeployStackRequest { keep_failed: true, ..request }).await?;
-    holds.release(client).await;
-    startup.finish(client, &name, &goal, wait.timeout).await
+    let until = if prepared.monitored_services.is_empty() {
+        FollowUntil::SETTLED
+    } else {
+        FollowUntil::MonitoringDone
+    };
+    let rollout = Rollout { changes: &response.changes, undelivered: &[], supersedes_previous: false, until };
+    progress::await_rollout(client, stack, &rollout, wait).await.map(drop)
 }
 
 /// Pins the secrets and configs of the spec `own` to the versions that its deployed service uses, if any.

@@ -13,6 +13,7 @@ use super::change_text::short_name;
 use super::{failure_logs, file_rollbacks, preview};
 use crate::cli::WaitArgs;
 use crate::client::Client;
+use crate::client::watch::Watch;
 use crate::failure::{Failure, FailureCode, Result};
 use crate::progress::{
     Goal, ProgressWatcher, SETTLE_TIME, WaitSubject, check_running, describe_closed_port, unhealthy_reason,
@@ -69,11 +70,18 @@ pub async fn follow(
         return Ok(());
     };
     let client = &client.snapshot();
-    let _ =
-        tokio::join!(client.list_services(), client.get_cluster(), client.get_proxy(), client.list_nodes());
-    let services = services_of(client, &stack).await?;
-    let checks = services.chunks(1).map(|service| check_health(client, &stack, service));
-    futures_util::future::try_join_all(checks).await?;
+    let (watch, ..) = tokio::join!(
+        Watch::stack(client, &name),
+        client.get_cluster(),
+        client.get_proxy(),
+        client.list_nodes(),
+        client.list_routes()
+    );
+    let mut watch = watch?;
+    let services = Vec::from_iter(
+        watch.services.values().filter(|it| stack.services.iter().any(|name| name == it.name())).cloned(),
+    );
+    check_health(&mut watch, &stack, &services).await?;
     let is_unchanged = |service: &&v1::Service| {
         let name = service.name();
         requested.iter().any(|it| it.name == name) && rollout.changes.iter().all(|it| it.name != name)
@@ -94,6 +102,12 @@ pub async fn follow(
         return Ok(());
     }
     show_addresses(client, &stack, &services, &urls).await?;
+    print_result(&stack, &services, rollout, started);
+    Ok(())
+}
+
+fn print_result(stack: &v1::Stack, services: &[v1::Service], rollout: &Rollout<'_>, started: Instant) {
+    let name = &stack.name;
     let (count, seconds) = (stack.services.len(), started.elapsed().as_secs_f64());
     let is_idle = |service: &v1::Service| service.running_tasks == 0 && !service.asleep;
     let state = if !services.is_empty() && services.iter().all(is_idle) {
@@ -108,7 +122,7 @@ pub async fn follow(
             paths => format!("deployed without any local changes in {}", paths.join(", ")),
         };
         eprintln!("{name} is {state}: {services}   {seconds:.1} s");
-        return Ok(());
+        return;
     }
     let mut earlier = stack.revisions.iter().filter(|it| it.number < stack.revision);
     let undo = if earlier.any(|it| !matches!(it.outcome(), Outcome::Failed | Outcome::SupersededDuringCanary))
@@ -121,7 +135,6 @@ pub async fn follow(
     if stack.state() == State::Deploying {
         eprintln!("the new tasks are still monitored for failures; check the result with: swarmctl stack ls");
     }
-    Ok(())
 }
 
 /// Waits for the rollout, if there is one. Returns `None` if a canary update waits for traffic or an operator.
@@ -146,20 +159,24 @@ async fn services_of(client: &Client, stack: &v1::Stack) -> Result<Vec<v1::Servi
 }
 
 /// Fails if a task is unhealthy and will not be replaced, or if a service has closed a port. The managers count such a task as running.
-async fn check_health(client: &Client, stack: &v1::Stack, services: &[v1::Service]) -> Result<()> {
+async fn check_health(watch: &mut Watch, stack: &v1::Stack, services: &[v1::Service]) -> Result<()> {
     let keeps_unhealthy = |service: &v1::Service| {
         let container = service.spec.as_ref().and_then(v1::ServiceSpec::container);
         container.is_some_and(|container| container.keep_unhealthy)
     };
     let has_routes = |service: &v1::Service| service.spec.as_ref().is_some_and(|it| !it.routes.is_empty());
-    for service in services.iter().filter(|it| keeps_unhealthy(it) || has_routes(it) || !it.ports.is_empty())
-    {
-        let mut tasks = tasks_of(client, service).await?;
-        let started = Instant::now();
-        while describe_closed_port(&tasks).is_some() && started.elapsed() < PORT_RESCAN_TIME {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            tasks = tasks_of(client, service).await?;
-        }
+    let checked =
+        || services.iter().filter(|it| keeps_unhealthy(it) || has_routes(it) || !it.ports.is_empty());
+    let tasks_of = |watch: &Watch, service: &v1::Service| {
+        Vec::from_iter(watch.tasks.values().filter(|it| it.service_id == service.id).cloned())
+    };
+    watch
+        .wait(PORT_RESCAN_TIME, |watch| {
+            Ok(checked().find_map(|it| describe_closed_port(&tasks_of(watch, it))))
+        })
+        .await?;
+    for service in checked() {
+        let tasks = tasks_of(watch, service);
         warn_of_waived_ports(&tasks);
         let unhealthy = tasks.iter().find_map(unhealthy_reason).filter(|_| keeps_unhealthy(service));
         if let Some(reason) = unhealthy.or_else(|| describe_closed_port(&tasks)) {
@@ -169,15 +186,6 @@ async fn check_health(client: &Client, stack: &v1::Stack, services: &[v1::Servic
         }
     }
     Ok(())
-}
-
-pub async fn tasks_of(client: &Client, service: &v1::Service) -> Result<Vec<v1::Task>> {
-    let response = client.retry(|| {
-        let request = v1::ListTasksRequest { service_id: service.id.clone(), ..Default::default() };
-        let mut tasks = client.tasks();
-        async move { tasks.list(request).await }
-    });
-    Ok(response.await?.into_inner().tasks)
 }
 
 /// Returns the services whose tasks the deployment waits for.

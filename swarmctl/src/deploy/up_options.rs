@@ -42,10 +42,18 @@ pub async fn apply(
 }
 
 /// Applies `-t` (the stop timeout) to the services whose tasks the deployment replaces or removes.
-pub async fn set_stop_timeout(client: &Client, options: &UpOptions, changes: &[v1::Change]) -> Result<()> {
-    let stopping = changes
-        .iter()
-        .filter(|it| it.kind == "service" && it.act() != v1::change::Act::Create && it.tasks > 0);
+pub async fn set_stop_timeout(
+    client: &Client,
+    options: &UpOptions,
+    current: Option<&v1::Stack>,
+    changes: &[v1::Change],
+) -> Result<()> {
+    let stopping = changes.iter().filter(|it| {
+        it.kind == "service"
+            && (it.act() != v1::change::Act::Create
+                || current.is_some_and(|stack| stack.services.contains(&it.name)))
+            && it.tasks > 0
+    });
     stop_timeout::set(
         client,
         &stopping.map(|change| change.name.clone()).collect::<Vec<_>>(),

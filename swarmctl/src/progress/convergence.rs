@@ -89,7 +89,7 @@ impl ServiceProgress {
                 }
             }
             Some(Event::RemovedServiceId(id)) => self.removed |= id == self.service.id,
-            Some(Event::Synced(_)) => self.has_initial_state = true,
+            Some(Event::Synced(_) | Event::BatchEnd(_)) => self.has_initial_state = true,
             Some(Event::Service(_) | Event::Task(_) | Event::Node(_) | Event::RemovedNodeId(_)) | None => {}
         }
     }

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use swarm_model::Lifecycle;
+use swarm_model::{Lifecycle, TaskSpec};
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 
@@ -20,6 +20,7 @@ use crate::{older_managers, task_stream};
 
 /// The maximum number of signal requests in flight. A node accepts 128 concurrent requests for its tasks.
 const MAX_PARALLEL_SIGNALS: usize = 16;
+const DEFAULT_GRACE_SECONDS: u32 = 10;
 /// How long `kill` waits for a pre-stop hook or for open requests before it sends SIGKILL directly.
 const KILL_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -169,15 +170,20 @@ pub async fn kill(client: &Client, names: &[String], signal: &str, wait: &WaitAr
     Ok(())
 }
 
-/// Marks the services as stopped before killing their tasks, so that nothing restarts. SIGSTOP comes first: it checks
-/// the caller's role, and keeps the tasks from handling the stop signal in between.
+/// Marks the services as stopped before killing their tasks, so that nothing restarts. The first request checks
+/// the caller's role, and keeps the tasks from handling the stop signal. It leaves them running if the client vanishes.
 async fn kill_and_stop(
     client: &Client,
     specs: &[v1::ServiceSpec],
     tasks: &[v1::Task],
     wait: &WaitArgs,
 ) -> Result<()> {
-    let (denied, unreached): (Vec<_>, Vec<_>) = send_signal(client, tasks, "STOP")
+    let has_stop_timeouts = older_managers::has_format_14(client).await?;
+    let preparation = match has_stop_timeouts {
+        true => What::SetStopTimeout(v1::SetStopTimeout::default()),
+        false => signal_request("STOP"),
+    };
+    let (denied, unreached): (Vec<_>, Vec<_>) = send_to_each(client, tasks, preparation)
         .await
         .into_iter()
         .partition(|failure| failure.code == FailureCode::NotAllowed);
@@ -186,10 +192,14 @@ async fn kill_and_stop(
         mark_stopped(client, specs).await
     };
     let marked = marked.await;
-    if marked.is_err() {
-        send_signal(client, tasks, "CONT").await;
+    for spec in specs.iter().filter(|_| marked.is_err()) {
+        let own = Vec::from_iter(tasks.iter().filter(|it| it.service_name == spec.name).cloned());
+        let undo = if has_stop_timeouts { own_grace_period(spec) } else { signal_request("CONT") };
+        send_to_each(client, &own, undo).await;
     }
     let stopped = marked?;
+    // A task that waits for its dependants or for open requests must do no more work.
+    send_signal(client, tasks, "STOP").await;
     // A task that was still starting has no container to signal yet.
     let names: Vec<String> = specs.iter().map(|spec| spec.name.clone()).collect();
     super::stop_timeout::set(client, &names, StopTimeout { stop_timeout: Some(0), min_stop_timeout: None })
@@ -220,11 +230,27 @@ fn is_kill_signal(signal: &str) -> bool {
     signal.parse::<u8>() == Ok(9) || ["KILL", "SIGKILL"].iter().any(|name| signal.eq_ignore_ascii_case(name))
 }
 
-/// Sends `signal` to each task and returns the failures.
+fn own_grace_period(spec: &v1::ServiceSpec) -> What {
+    let task = spec.task.clone().and_then(|it| TaskSpec::try_from(it).ok());
+    let seconds = task.and_then(|it| it.container.stop_grace_period.as_secs().try_into().ok());
+    What::SetStopTimeout(v1::SetStopTimeout {
+        seconds: seconds.unwrap_or(DEFAULT_GRACE_SECONDS),
+        ..Default::default()
+    })
+}
+
+fn signal_request(signal: &str) -> What {
+    What::Signal(v1::SignalTask { signal: signal.to_owned() })
+}
+
 async fn send_signal(client: &Client, tasks: &[v1::Task], signal: &str) -> Vec<Failure> {
+    send_to_each(client, tasks, signal_request(signal)).await
+}
+
+/// Returns the failures.
+async fn send_to_each(client: &Client, tasks: &[v1::Task], request: What) -> Vec<Failure> {
     let send_one = async |task: &v1::Task| {
-        let action = What::Signal(v1::SignalTask { signal: signal.to_owned() });
-        let sent = task_stream::send_request(client, task.id.clone(), action).await;
+        let sent = task_stream::send_request(client, task.id.clone(), request.clone()).await;
         sent.err().map(|failure| failure.with_subject(&task.name()))
     };
     let results: Vec<_> = stream::iter(tasks).map(send_one).buffered(MAX_PARALLEL_SIGNALS).collect().await;

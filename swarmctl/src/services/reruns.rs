@@ -2,19 +2,16 @@
 //!
 //! Jobs are not run again here, because a job runs only when it changes or its schedule is due.
 
-use std::time::{Duration, Instant};
-
 use swarm_proto::v1;
 use v1::restart_policy::Condition;
 use v1::update_status::State;
 
 use crate::cli::WaitArgs;
 use crate::client::Client;
+use crate::client::watch::Watch;
 use crate::failure::{Failure, FailureCode, Result};
-use crate::flags::Mode;
-use crate::{older_managers, progress};
+use crate::progress;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A service counts as failed after this many crashes in a row, the limit that the managers use too.
 const MAX_FAILED_RUNS: u32 = 10;
 
@@ -51,112 +48,23 @@ impl RunOutcome {
     }
 }
 
-/// The completed services of a deployment that run again.
-#[derive(Default)]
-pub struct Reruns {
-    /// The requested specs of the services, dependencies first.
-    specs: Vec<v1::ServiceSpec>,
-    /// Whether the reruns are part of the deploy request, which must then be sent.
-    pub are_in_request: bool,
-}
-
-impl Reruns {
-    /// Finds the completed services of `request`, which `up` runs again. The managers retry the failed ones by themselves.
-    ///
-    /// With other changes, the reruns are added to `request`, whose deployment orders them. Otherwise they are service
-    /// updates, so that the stack gets no revision that a rollback would return to.
-    pub async fn plan(
-        client: &Client,
-        request: &mut v1::DeployStackRequest,
-        current: Option<&v1::Stack>,
-        changes: &[v1::Change],
-    ) -> Result<Self> {
-        let (Some(stack), Some(current)) = (&mut request.spec, current) else { return Ok(Self::default()) };
-        // Older managers may treat the exit of a service that runs again as a failure, and roll the stack back.
-        if !older_managers::has_format_14(client).await? {
-            return Ok(Self::default());
+/// Waits until the `reruns` have started again, or have completed if one of the `deployed` services requires that.
+pub async fn await_reruns(
+    client: &Client,
+    reruns: &[String],
+    deployed: &[v1::ServiceSpec],
+    wait: &WaitArgs,
+) -> Result<()> {
+    let specs = deployed.iter().filter(|spec| !wait.detach && reruns.contains(&spec.name));
+    let mut others = Vec::new();
+    for spec in sort_by_dependencies(specs.cloned().collect()) {
+        if deployed.iter().flat_map(awaited_dependencies).any(|name| name == spec.name) {
+            await_completion(client, &spec.name, wait).await?;
+        } else {
+            others.push(super::get(client, &spec.name).await?);
         }
-        // A service update during a deployment would turn off the deployment's rollback.
-        let in_request = !changes.is_empty() || current.state() == v1::stack::State::Deploying;
-        let stored = client.list_services().await?;
-        // A rerun would wake the services that it uses, although nothing has changed. Only a server is worth that.
-        let is_in_stack = |spec: &v1::ServiceSpec| current.services.contains(&spec.name);
-        let only_servers =
-            !in_request && stored.iter().any(|it| it.asleep && it.spec.as_ref().is_some_and(is_in_stack));
-        let mut specs = Vec::new();
-        for service in stored.iter().filter(|service| service.running_tasks == 0) {
-            let Some(old) = service.spec.as_ref().filter(|it| !it.stopped && !Mode::from_spec(it).is_job())
-            else {
-                continue;
-            };
-            let Some(spec) = stack.services.iter_mut().find(|it| it.name == old.name) else { continue };
-            if service.desired_tasks == 0
-                || service.asleep
-                || only_servers && old.routes.is_empty() && old.ports.is_empty()
-                || RunOutcome::from_tasks(service, &client.tasks_of(&service.id).await?)
-                    != RunOutcome::Completed
-            {
-                continue;
-            }
-            if in_request {
-                let forced = old.task.as_ref().map_or(0, |task| task.force_update) + 1;
-                let task = spec.task.get_or_insert_default();
-                task.force_update = task.force_update.max(forced);
-            }
-            specs.push(spec.clone());
-        }
-        let specs = sort_by_dependencies(specs);
-        Ok(Self { are_in_request: in_request && !specs.is_empty(), specs })
     }
-
-    pub fn names(&self) -> impl Iterator<Item = &str> {
-        self.specs.iter().map(|spec| spec.name.as_str())
-    }
-
-    /// Runs the services again, unless the deploy request does.
-    pub async fn start(self, client: &Client, quiet: bool) -> Result<Self> {
-        for name in self.names() {
-            if !quiet {
-                eprintln!("{name} has exited and runs again");
-            }
-            if !self.are_in_request {
-                run_again(client, name).await?;
-            }
-        }
-        Ok(self)
-    }
-
-    /// Waits for the reruns and for `rollout`, which reports the deployment's result.
-    pub async fn wait_with_rollout(
-        &self,
-        client: &Client,
-        rollout: impl Future<Output = Result<()>>,
-        dependants: &[v1::ServiceSpec],
-        wait: &WaitArgs,
-    ) -> Result<()> {
-        if self.are_in_request {
-            rollout.await?;
-            return self.wait(client, dependants, wait).await;
-        }
-        self.wait(client, dependants, wait).await?;
-        rollout.await
-    }
-
-    /// Waits until the services have started again, or have completed if `dependants` require that.
-    async fn wait(&self, client: &Client, dependants: &[v1::ServiceSpec], wait: &WaitArgs) -> Result<()> {
-        if wait.detach {
-            return Ok(());
-        }
-        let mut others = Vec::new();
-        for spec in &self.specs {
-            if dependants.iter().flat_map(awaited_dependencies).any(|name| name == spec.name) {
-                await_completion(client, &spec.name, wait).await?;
-            } else {
-                others.push(super::get(client, &spec.name).await?);
-            }
-        }
-        progress::wait_settled(client, others, &WaitArgs { quiet: true, ..*wait }).await
-    }
+    progress::wait_settled(client, others, &WaitArgs { quiet: true, ..*wait }).await
 }
 
 pub async fn run_again(client: &Client, name: &str) -> Result<v1::Service> {
@@ -180,25 +88,28 @@ pub fn awaited_dependencies(spec: &v1::ServiceSpec) -> impl Iterator<Item = &str
 }
 
 pub async fn await_completion(client: &Client, name: &str, wait: &WaitArgs) -> Result<()> {
-    let deadline = Instant::now() + wait.timeout;
-    loop {
-        let service = super::get(client, name).await?;
+    let (id, hint) = (super::get(client, name).await?.id, format!("swarmctl service logs {name}"));
+    let awaited = |watch: &Watch| {
+        let service =
+            watch.services.get(&id).ok_or_else(|| Failure::failed(format!("service {name} was removed")))?;
         let is_idle = |spec: &v1::ServiceSpec| spec.stopped || spec.schedule.is_some();
         if service.spec.as_ref().is_some_and(is_idle) || service.desired_tasks == 0 {
-            return Ok(());
+            return Ok(None);
         }
-        let failure = match RunOutcome::from_tasks(&service, &client.tasks_of(&service.id).await?) {
-            RunOutcome::Completed => return Ok(()),
-            RunOutcome::Failed => Failure::failed(format!("{name} did not complete successfully")),
-            RunOutcome::Unfinished if Instant::now() >= deadline => {
-                Failure::new(FailureCode::Timeout, format!("timed out waiting for {name} to complete"))
+        match RunOutcome::from_tasks(service, &Vec::from_iter(watch.tasks.values().cloned())) {
+            RunOutcome::Completed => Ok(None),
+            RunOutcome::Failed => {
+                Err(Failure::failed(format!("{name} did not complete successfully")).hint(&hint))
             }
-            RunOutcome::Unfinished => {
-                tokio::time::sleep(POLL_INTERVAL).await;
-                continue;
-            }
-        };
-        return Err(failure.hint(format!("swarmctl service logs {name}")));
+            RunOutcome::Unfinished => Ok(Some(())),
+        }
+    };
+    match Watch::service(client, &id).await?.wait(wait.timeout, awaited).await? {
+        None => Ok(()),
+        Some(()) => {
+            Err(Failure::new(FailureCode::Timeout, format!("timed out waiting for {name} to complete"))
+                .hint(hint))
+        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! `restart`: restarts a service's containers within their tasks if so configured, else replaces the tasks.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use swarm_model::Lifecycle;
 use swarm_proto::v1;
@@ -9,11 +9,10 @@ use swarm_proto::v1::begin_task_stream::What;
 use super::control;
 use crate::cli::WaitArgs;
 use crate::client::Client;
+use crate::client::watch::Watch;
 use crate::failure::{Failure, FailureCode, Result};
 use crate::flags::Mode;
 use crate::{progress, task_stream};
-
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Restarts one service after the other, and stops at the first failure. Stopped and asleep services start.
 pub async fn restart(client: &Client, names: &[String], wait: &WaitArgs) -> Result<()> {
@@ -105,17 +104,12 @@ async fn wait_for_exit(
     if wait.detach {
         return Ok(());
     }
-    let deadline = Instant::now() + wait.timeout;
-    loop {
-        let tasks = client.tasks_of(&service.id).await?;
-        let Some(old) = tasks.iter().find(|task| task.has_container() && is_old(task)) else {
-            return Ok(());
-        };
-        if Instant::now() >= deadline {
-            let name = old.name();
-            let failure = Failure::new(FailureCode::Timeout, format!("timed out waiting for {name} to stop"));
-            return Err(failure.hint(format!("swarmctl explain {name}")));
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+    let old_task = |it: &Watch| {
+        Ok(it.tasks.values().find(|task| task.has_container() && is_old(task)).map(v1::Task::name))
+    };
+    let Some(name) = Watch::service(client, &service.id).await?.wait(wait.timeout, old_task).await? else {
+        return Ok(());
+    };
+    let failure = Failure::new(FailureCode::Timeout, format!("timed out waiting for {name} to stop"));
+    Err(failure.hint(format!("swarmctl explain {name}")))
 }

@@ -6,41 +6,43 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use futures_util::{StreamExt, stream};
-use swarm_model::TaskSpec;
+use swarm_model::{Stack, TaskSpec};
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::control;
 use crate::cli::{StopTimeout, WaitArgs};
 use crate::client::Client;
+use crate::client::watch::Watch;
 use crate::failure::Result;
 use crate::task_stream;
 
 /// The maximum number of requests in flight. A node accepts 128 concurrent requests for its tasks.
 const MAX_PARALLEL_REQUESTS: usize = 16;
-/// The interval and the duration of the search for stopping tasks that lack the timeout.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-const POLL_DURATION: Duration = Duration::from_mins(10);
+/// How long the search for stopping tasks that lack the timeout lasts.
+const FOLLOW_DURATION: Duration = Duration::from_mins(10);
 
 pub async fn stop(client: &Client, names: &[String], timeout: StopTimeout, wait: &WaitArgs) -> Result<()> {
-    let Some(mut sender) = TimeoutSender::start(client, names, timeout).await? else {
+    let Some((mut sender, watch)) = TimeoutSender::start(client, names, timeout).await? else {
         return control::stop(client, names, wait).await;
     };
     if !wait.detach {
-        tokio::spawn(sender.follow());
+        tokio::spawn(sender.follow(watch));
         return control::stop(client, names, wait).await;
     }
     control::stop(client, names, wait).await?;
-    sender.send(|_| true).await
+    sender.send(&client.list_tasks().await?, |_| true).await;
+    Ok(())
 }
 
 /// Sets the timeout for the tasks of the services and of their sidecars. A task that does not accept it, e.g. on a node
 /// with an older version, only causes a warning, because its service must still be able to stop.
 pub async fn set(client: &Client, names: &[String], timeout: StopTimeout) -> Result<()> {
-    if let Some(sender) = TimeoutSender::start(client, names, timeout).await? {
-        tokio::spawn(sender.follow());
+    if let Some((sender, watch)) = TimeoutSender::start(client, names, timeout).await? {
+        tokio::spawn(sender.follow(watch));
     }
     Ok(())
 }
@@ -58,38 +60,38 @@ struct TimeoutSender {
 
 impl TimeoutSender {
     /// Sends the timeout to the current tasks. Returns `None` if there is no timeout or no service.
-    async fn start(client: &Client, names: &[String], timeout: StopTimeout) -> Result<Option<Self>> {
+    async fn start(client: &Client, names: &[String], timeout: StopTimeout) -> Result<Option<(Self, Watch)>> {
         let Some(seconds) = timeout.seconds().filter(|_| !names.is_empty()) else { return Ok(None) };
-        let mut services = Vec::new();
-        for name in names {
-            services.push(super::get(client, name).await?.id);
-        }
+        let named = try_join_all(names.iter().map(|name| super::get(client, name))).await?;
+        let stack = |it: &v1::Service| it.spec.as_ref()?.labels.get(Stack::LABEL).cloned();
+        let shared =
+            stack(&named[0]).filter(|first| named.iter().all(|it| stack(it).as_ref() == Some(first)));
+        let watch = Watch::stack(client, &shared.unwrap_or_default()).await?;
+        let services = named.into_iter().map(|it| it.id).collect();
         let only_extends = timeout.stop_timeout.is_none();
         let mut sender =
             Self { client: client.clone(), services, seconds, only_extends, done: BTreeSet::new() };
-        sender.send(|_| true).await?;
-        Ok(Some(sender))
+        sender.send(&client.list_tasks().await?, |_| true).await;
+        Ok(Some((sender, watch)))
     }
 
     /// Sends the timeout to the tasks that stop without it. A replacement that keeps running must not get it.
-    async fn follow(mut self) {
-        let deadline = Instant::now() + POLL_DURATION;
+    async fn follow(mut self, mut watch: Watch) {
+        let deadline = Instant::now() + FOLLOW_DURATION;
         while Instant::now() < deadline {
-            sleep(POLL_INTERVAL).await;
             // The command itself reports unreachable managers.
-            let _ = self.send(|task| !task.is_live()).await;
+            let _ = watch.refresh().await;
+            self.send(&Vec::from_iter(watch.tasks.values().cloned()), |task| !task.is_live()).await;
         }
     }
 
-    async fn send(&mut self, is_wanted: fn(&v1::Task) -> bool) -> Result<()> {
-        let tasks = self.client.list_tasks().await?;
-        let mut tasks = stoppable_tasks(&tasks, &self.services);
+    async fn send(&mut self, tasks: &[v1::Task], is_wanted: fn(&v1::Task) -> bool) {
+        let mut tasks = stoppable_tasks(tasks, &self.services);
         tasks.retain(|task| is_wanted(task) && !self.done.contains(&task.id));
         let requests: Vec<_> = tasks.iter().map(|task| self.send_to(task)).collect();
         let results: Vec<bool> = stream::iter(requests).buffered(MAX_PARALLEL_REQUESTS).collect().await;
         let done = tasks.iter().zip(results).filter(|(_, is_done)| *is_done);
         self.done.extend(done.map(|(task, _)| task.id.clone()));
-        Ok(())
     }
 
     /// Returns whether the task needs no further request.

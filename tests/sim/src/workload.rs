@@ -59,6 +59,8 @@ pub enum Feature {
     PlacementGroups,
     /// The database listens on a port that it does not declare.
     Listeners,
+    /// A deployment recreates, keeps, stops or reruns tasks, or renews an anonymous volume.
+    TaskIntents,
 }
 
 #[derive(Debug)]

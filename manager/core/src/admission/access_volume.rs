@@ -78,7 +78,7 @@ impl Command for AccessVolume {
         } else {
             &**lookup::volume(store, &volume)?
         };
-        admission.check_not_removed(known)?;
+        admission.check_has_current_data(known)?;
         if access == VolumeAccessKind::BackUp {
             store.mixed_hold(&volume).map_or(Ok(()), |_| Err(mixed_data_error(&volume)))?;
             admission.check_node_follows_schedule(known, node)?;

@@ -89,7 +89,7 @@ impl Command for MoveVolume {
         }
         let volume = lookup::volume(store, &self.volume)?;
         let to = lookup::node(store, &self.node)?;
-        admission.check_not_removed(volume)?;
+        admission.check_has_current_data(volume)?;
         let together = store.with_linked_volumes(vec![volume.name.clone()]);
         for moved in together.iter().filter_map(|it| store.volume(it)) {
             admission.check_host_path_access(moved.host_path.as_ref())?;

@@ -79,7 +79,7 @@ impl FinishRestore {
     ) -> Result<AdmissionDecision, ApiError> {
         let (store, node) = (admission.store, to.id);
         let volume = lookup::volume(store, &self.volume)?;
-        admission.check_not_removed(volume)?;
+        admission.check_has_current_data(volume)?;
         if volume.owner.node == Some(node) {
             return Ok(AdmissionDecision::AlreadyDone(CommandSubject::Nothing));
         }

@@ -7,6 +7,7 @@ mod preview;
 mod rollback;
 mod rollback_target;
 mod service_diff;
+mod task_intent;
 mod trial;
 mod verify;
 
@@ -14,19 +15,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use swarm_model::{
-    BackupSchedule, NetworkSpec, ProjectRecord, RestartCondition, Service, ServiceSpec, SpecError,
-    StackRevision, StackState, SystemFields, TaskState, UndoOptions, VolumeSpec, check_service_name,
+    BackupSchedule, NetworkSpec, ProjectRecord, Service, ServiceSpec, SpecError, StackRevision, StackState,
+    SystemFields, UndoOptions, VolumeSpec, check_service_name,
 };
 
 use super::file::CreateFile;
 use super::remove_volume::RemoveVolume;
 use super::{Admission, AdmissionDecision, Command, data_rule, routes};
-use crate::orchestrator::newest_per_slot;
-use crate::store::{Store, stack_of};
+use crate::store::stack_of;
 use crate::views::{ApiError, ChangeAction, DeploymentView, ResourceKind, StackChange, lookup};
 pub use older_client::check_client_format;
 pub use preview::PreviewRequest;
 pub use rollback::RollbackStack;
+pub use task_intent::{CountDefaults, ExitedPolicy, TaskIntent};
 use trial::{DeploymentBuilder, FinishOptions};
 pub use verify::{VerifyStack, VerifyStep};
 
@@ -74,6 +75,7 @@ pub struct ClientIntent {
     pub unmount_volumes: BTreeSet<String>,
     /// Where the client has decided to store the paths of the Compose project.
     pub project: ProjectRecord,
+    pub tasks: Box<TaskIntent>,
 }
 
 impl Default for ClientIntent {
@@ -84,6 +86,7 @@ impl Default for ClientIntent {
             is_draft: false,
             unmount_volumes: BTreeSet::new(),
             project: ProjectRecord::default(),
+            tasks: Box::default(),
         }
     }
 }
@@ -108,9 +111,11 @@ impl Command for DeployStack {
         let format = admission.store.state_format();
         let mut trial = DeploymentBuilder::new(admission, name);
         trial.warnings.extend(services.iter_mut().flat_map(|spec| spec.adapt_to_format(format)));
+        trial.set_intent(*client.tasks, dry_run, &mut services)?;
         trial.remove_services(&services, |name| {
             keep_removed || keep_services.iter().any(|kept| kept == name)
         })?;
+        trial.renew_anonymous_volumes()?;
         let networks = trial.deploy_networks(networks)?;
         let volume_names: Vec<String> = volumes.iter().map(|volume| volume.name.clone()).collect();
         let kept_volumes = trial.volumes_of_kept_services(&services);
@@ -119,7 +124,8 @@ impl Command for DeployStack {
         let volumes = kept_volumes.into_iter().chain(volumes).collect();
         let files = trial.deploy_files(files, &services)?;
         backups.map_or(Ok(()), |declared| trial.deploy_backups(&volume_names, declared))?;
-        let services = trial.retry_failed_services(services);
+        trial.start_exited(&services)?;
+        trial.force_updates(&mut services);
         let plaintext = services.iter().filter_map(|spec| routes::plaintext_warning(&trial.store, spec));
         trial.warnings.extend(plaintext);
         let services = trial.deploy_services(services, &files)?;
@@ -198,19 +204,6 @@ impl Admission<'_> {
 }
 
 impl DeploymentBuilder<'_, '_> {
-    /// Forces an update of services that failed permanently, assuming that the operator has fixed the cause.
-    fn retry_failed_services(&mut self, mut services: Vec<ServiceSpec>) -> Vec<ServiceSpec> {
-        for spec in &mut services {
-            let current = self.store.service_by_name(&spec.name);
-            if let Some(current) = current.filter(|current| has_failed_permanently(current, &self.store)) {
-                let forced = current.spec.task.force_update + 1;
-                spec.task.force_update = spec.task.force_update.max(forced);
-                self.warnings.push(format!("service {} failed earlier and will be redeployed", spec.name));
-            }
-        }
-        services
-    }
-
     /// A partial deployment records only the paths of its own services, so the other paths keep their records.
     fn with_kept_paths(&self, mut project: ProjectRecord, is_partial: bool) -> ProjectRecord {
         if let Some(current) =
@@ -278,19 +271,6 @@ impl DeploymentBuilder<'_, '_> {
             }
         }
     }
-}
-
-/// Whether the newest task of some slot has failed and will not be restarted automatically.
-fn has_failed_permanently(service: &Service, store: &Store) -> bool {
-    let policy = &service.spec.task.restart;
-    if service.spec.schedule.is_some()
-        || service.is_asleep()
-        || policy.condition != RestartCondition::None && policy.max_attempts == 0
-    {
-        return false;
-    }
-    let newest = newest_per_slot(store.tasks_of_service(service.id).map(|task| &**task));
-    newest.values().any(|task| task.outcome.as_ref().is_some_and(|it| it.state != TaskState::Complete))
 }
 
 /// Runs the checks that need no cluster state: the name, the limits and duplicate definitions.

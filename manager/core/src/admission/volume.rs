@@ -207,6 +207,17 @@ impl Admission<'_> {
             .map_err(|reason| ApiError::Invalid(SpecError::Invalid { field: "driver options", reason }))
     }
 
+    /// Rejects a volume whose data is being deleted, for a removal or a renewal.
+    pub(super) fn check_has_current_data(&self, volume: &Volume) -> Result<(), ApiError> {
+        if volume.renewed_from.is_some() {
+            return Err(ApiError::FailedPrecondition(format!(
+                "volume {} is being renewed; retry shortly",
+                volume.name
+            )));
+        }
+        self.check_not_removed(volume)
+    }
+
     /// Rejects a volume that is being removed. Its name becomes free once every node has deleted the data.
     pub(super) fn check_not_removed(&self, volume: &Volume) -> Result<(), ApiError> {
         if !volume.removed {

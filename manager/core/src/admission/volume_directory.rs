@@ -27,7 +27,7 @@ impl Command for SetVolumeHostPath {
     fn admit(self, admission: &mut Admission<'_>) -> Result<AdmissionDecision, ApiError> {
         let Self { volume: name, host_path: directory, dry_run } = self;
         let volume = lookup::volume(admission.store, &name)?;
-        admission.check_not_removed(volume)?;
+        admission.check_has_current_data(volume)?;
         let subject = CommandSubject::Volume(name.clone());
         if volume.current_host_path() == Some(&directory) {
             return Ok(AdmissionDecision::AlreadyDone(subject));

@@ -154,6 +154,9 @@ impl ManagerCore {
             programs_on_port: &|port| {
                 leader.map_or_else(Vec::new, |leader| leader.observed.programs_on_port(port, &self.store))
             },
+            has_health_check: &|task| {
+                leader.and_then(|it| it.observed.tasks.get(task.id)?.status.health).is_some()
+            },
             has_started: &|task| leader.is_none_or(|leader| leader.observed.tasks.may_have_started(task)),
             try_placement: &|stack, store| {
                 leader.map_or_else(Vec::new, |leader| {
@@ -303,7 +306,8 @@ impl ManagerCore {
             CommandSubject::Operator(id) => {
                 store.operators().account(*id).cloned().ok_or_else(|| gone("operator"))?.into()
             }
-            CommandSubject::Deployment { stack, changes, warnings } => DeploymentView {
+            CommandSubject::Deployment { stack, changes, warnings, reruns } => DeploymentView {
+                reruns: reruns.clone(),
                 stack: store.stack(stack).map(|stack| stack_view(store, stack)),
                 changes: changes.clone(),
                 warnings: warnings.clone(),

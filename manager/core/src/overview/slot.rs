@@ -26,8 +26,6 @@ const HEALTHY_RUN_TIME: Duration = Duration::from_secs(10 * 60);
 /// After repeated failures, a task must run at least this long before it counts as stable.
 const MIN_STABLE_TIME: Duration = Duration::from_secs(10);
 
-const COMPOSE_ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
-
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum SlotCause {
     OutOfMemory {
@@ -270,7 +268,14 @@ impl<'a> SlotAssessor<'a> {
             Some(StatusReason::RestartsExhausted { .. } | StatusReason::Exited { .. })
         );
         // The command that started a one-off container has returned its exit code.
-        if self.service.spec.task.container.labels.get(COMPOSE_ONE_OFF_LABEL).is_some_and(|it| it == "True")
+        if self
+            .service
+            .spec
+            .task
+            .container
+            .labels
+            .get(swarm_model::Stack::COMPOSE_ONE_OFF_LABEL)
+            .is_some_and(|it| it == "True")
             && self.service.spec.task.restart.condition == RestartCondition::None
         {
             return (SlotState::Completed, None);

@@ -325,6 +325,15 @@ pub(crate) enum Action {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         trash: Option<swarm_model::TrashTerms>,
     },
+    /// Removes the data of a single-node volume as [`Self::RemoveVolume`] does, but keeps the volume and its settings.
+    RenewVolume {
+        name: String,
+        trash: Option<swarm_model::TrashTerms>,
+    },
+    /// Starts a service whose tasks have all exited, like a stop and a start.
+    StartExited {
+        service: ServiceId,
+    },
     /// Records that a node deleted its copy of a volume. `epoch` is the volume's ownership version at that time.
     ForgetCopy {
         volume: String,

@@ -351,6 +351,8 @@ impl Store {
             Action::SetRebuild { rebuild } => self
                 .update_cluster(stamp, |cluster| cluster.rebuild = rebuild)
                 .map(|it| StoreChange::Several(vec![it, StoreChange::Holds])),
+            Action::RenewVolume { name, trash } => self.renew_volume(stamp, name, trash.as_ref()),
+            Action::StartExited { service } => self.start_exited(stamp, service),
             Action::RecordEmptyStart { volume } => self.record_empty_start(stamp, volume),
             Action::StartRestore(run) => Ok(self.start_restore(*run)),
             Action::AdvanceRestore { id, finished_step, state } => {

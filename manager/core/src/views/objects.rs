@@ -216,6 +216,8 @@ pub struct DeploymentView {
     pub stack: Option<StackView>,
     pub changes: Vec<StackChange>,
     pub warnings: Vec<String>,
+    /// The exited services that run again.
+    pub reruns: Vec<String>,
 }
 
 /// One manager's local state, which may be behind that of other managers.

@@ -1,7 +1,6 @@
 //! `compose events`: Docker's container events, derived from the tasks. The past reaches as far as their history.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use serde_json::json;
 use swarm_proto::v1;
@@ -9,12 +8,11 @@ use swarm_proto::v1;
 use super::deployed::DeployedServices;
 use crate::cli::{ComposeEventsArgs, ProjectArgs};
 use crate::client::Client;
+use crate::client::watch::Watch;
 use crate::commands::time_flag::parse_micros;
 use crate::containers::{Container, ProjectState, is_one_off, is_up};
 use crate::failure::Result;
 use crate::output::rfc3339;
-
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct ContainerEvent {
@@ -35,6 +33,7 @@ pub async fn run(client: &Client, project: &ProjectArgs, args: &ComposeEventsArg
         (time("--since", &args.since)?.unwrap_or(u64::MAX), time("--until", &args.until)?);
     let mut deployed = DeployedServices::find_in_cluster(client, project, &args.services).await?;
     let mut seen: BTreeSet<EventKey> = BTreeSet::new();
+    let mut watch = Watch::stack(client, &deployed.state.stack).await?;
     loop {
         let containers = deployed.containers();
         let regular = containers.iter().filter(|it| !is_one_off(it.service));
@@ -46,8 +45,8 @@ pub async fn run(client: &Client, project: &ProjectArgs, args: &ComposeEventsArg
         if until.is_some_and(|until| until <= jiff::Timestamp::now().as_microsecond().unsigned_abs()) {
             return Ok(());
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
-        deployed.state = ProjectState::fetch(client, &deployed.state.stack).await?;
+        watch.refresh().await?;
+        deployed.state = ProjectState::from_watch(&deployed.state.stack, &watch);
     }
 }
 

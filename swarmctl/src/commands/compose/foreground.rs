@@ -10,8 +10,10 @@ use swarm_proto::v1;
 
 use crate::cli::{DeployArgs, ForegroundArgs, WaitArgs};
 use crate::client::Client;
+use crate::client::watch::Watch;
 use crate::commands::exec;
 use crate::commands::run::TerminationSignals;
+use crate::containers::ProjectState;
 use crate::containers::startup::{StartGoal, Startup};
 use crate::deploy::apply::{self, ExitedServicePolicy};
 use crate::deploy::progress::FollowUntil;
@@ -123,10 +125,11 @@ async fn watch(
     outlives_containers: bool,
     timeout: Duration,
 ) -> Result<StopReason> {
-    let started = Instant::now();
+    let (started, mut watch) = (Instant::now(), Watch::stack(output.client, output.stack).await?);
     let mut waiting: Vec<&v1::ServiceSpec> = run.specs.iter().collect();
     loop {
-        let state = output.refresh(run).await?;
+        let state = ProjectState::from_watch(output.stack, &watch);
+        output.follow_new_tasks(run, &state);
         let services = || names.iter().filter_map(|name| state.service(name));
         let tasks: Vec<v1::Task> = services().flat_map(|service| state.tasks_of(service)).cloned().collect();
         let is_stopped = services().count() < names.len()
@@ -146,7 +149,7 @@ async fn watch(
                 Failure::new(FailureCode::Timeout, format!("timed out waiting for {} to start", spec.name));
             return Err(failure.hint(format!("swarmctl service ps {}", spec.name)));
         }
-        output.follower.print_during(tokio::time::sleep(POLL_INTERVAL)).await;
+        output.follower.print_during(watch.refresh()).await?;
     }
 }
 

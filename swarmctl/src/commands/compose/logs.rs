@@ -1,16 +1,13 @@
 //! `compose logs`. Exact mode shows only the current containers, with Compose's prefixes.
 
-use std::time::Duration;
-
 use super::deployed::DeployedServices;
 use crate::cli::{ComposeLogsArgs, LogDisplayArgs, ProjectArgs};
 use crate::client::Client;
+use crate::client::watch::Watch;
 use crate::commands::logs::{self, LogFollower, LogTarget};
 use crate::containers::{Container, ProjectState, is_one_off};
 use crate::deploy;
 use crate::failure::{Failure, Result};
-
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub async fn run(client: &Client, project: &ProjectArgs, args: ComposeLogsArgs) -> Result<()> {
     let ComposeLogsArgs { services, index, lines, .. } = args;
@@ -39,8 +36,11 @@ pub async fn run(client: &Client, project: &ProjectArgs, args: ComposeLogsArgs) 
     let stored = LogDisplayArgs { follow: false, prefixes: prefixes.clone(), ..lines.clone() };
     logs::show_merged(client, ended.iter().cloned().map(LogTarget::live_task).collect(), &stored).await?;
     let (mut follower, mut new, mut known) = (LogFollower::merged(client), live, prefixes.clone());
-    let mut lines = lines;
-    while lines.follow {
+    if !lines.follow {
+        return Ok(());
+    }
+    let (mut lines, mut watch) = (lines, Watch::stack(client, &deployed.state.stack).await?);
+    loop {
         lines.prefixes = prefixes;
         new.iter().for_each(|task| follower.follow(task, &lines, async {}));
         let shown = containers(&deployed, &services, index);
@@ -48,8 +48,8 @@ pub async fn run(client: &Client, project: &ProjectArgs, args: ComposeLogsArgs) 
         if !shown.iter().any(|it| it.is_up() || is_starting(it)) || has_passed(lines.until.as_deref())? {
             break;
         }
-        follower.print_during(tokio::time::sleep(POLL_INTERVAL)).await;
-        deployed.state = follower.print_during(ProjectState::fetch(client, &deployed.state.stack)).await?;
+        follower.print_during(watch.refresh()).await?;
+        deployed.state = ProjectState::from_watch(&deployed.state.stack, &watch);
         prefixes = logs::container_prefixes(&deployed.state, &containers(&deployed, &services, index));
         new = prefixes.keys().filter(|task| !known.contains_key(*task)).cloned().collect();
         known.extend(prefixes.clone());

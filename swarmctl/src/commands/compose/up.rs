@@ -13,7 +13,7 @@ use crate::deploy::apply::{self, ExitedServicePolicy};
 use crate::deploy::images::BuildPurpose;
 use crate::deploy::prepare::prepare;
 use crate::deploy::progress::FollowUntil;
-use crate::deploy::project;
+use crate::deploy::{older_clusters, project};
 use crate::failure::{Failure, Result};
 use crate::output::Format;
 use crate::services::stop_timeout;
@@ -27,6 +27,7 @@ pub async fn run(client: &Client, args: UpArgs) -> Result<ExitCode> {
         no_start: args.no_start,
         no_recreate: args.no_recreate,
         recreates_dependencies: args.always_recreate_deps,
+        renews_anonymous_volumes: args.renew_anon_volumes,
         expects_exits: foreground.aborts() && !is_exact,
         transient: if foreground.aborts() && !args.no_start {
             TransientServices::All
@@ -52,7 +53,7 @@ pub async fn run(client: &Client, args: UpArgs) -> Result<ExitCode> {
     if is_exact && !attaches {
         crate::stdio::print_results_to_stderr();
     }
-    if args.renew_anon_volumes {
+    if args.renew_anon_volumes && !older_clusters::supports_intent(client).await? {
         let removed = remove_anonymous_volumes(client, &deploy, &services).await?;
         if !services.is_empty() {
             services.extend(Vec::from_iter(removed.into_iter().filter(|name| !services.contains(name))));
@@ -101,7 +102,7 @@ pub async fn handle_orphans(
     Ok(())
 }
 
-/// Removes the selected services that have anonymous volumes, and moves those volumes to the trash. Returns the short
+/// For an older cluster, removes the selected services that have anonymous volumes, and those volumes. Returns the short
 /// names of the removed services, which include sidecars.
 async fn remove_anonymous_volumes(
     client: &Client,

@@ -15,7 +15,6 @@ use crate::deploy::seed_volumes::{self, VolumeSeed};
 use crate::deploy::summary::revision_heading;
 use crate::failure::Result;
 use crate::output::Format;
-use crate::services::reruns::Reruns;
 
 /// The exit code of `stack plan` if the deployment would change something.
 pub const CHANGES_EXIT_CODE: u8 = 2;
@@ -72,7 +71,7 @@ pub async fn plan(
         if *format == Format::Table && !is_unchanged { println!("{line}") } else { eprintln!("{line}") }
     }
     // A rerun changes no object, so it changes neither the exit code nor the JSON.
-    for service in Reruns::plan(client, &mut request.clone(), current.as_ref(), changes).await?.names() {
+    for service in &prepared.reruns {
         let line = format!("  > service {service} has exited, and up would run it again");
         if *format == Format::Table { println!("{line}") } else { eprintln!("{line}") }
     }

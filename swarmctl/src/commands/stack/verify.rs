@@ -18,7 +18,7 @@ use crate::commands::restore::plan::{self, Source};
 use crate::commands::restore::run::Restore;
 use crate::commands::stack_restore::volumes::mounts_volume;
 use crate::commands::volume::backup;
-use crate::deploy::progress::{FollowUntil, Rollout, await_removal, await_rollout, tasks_of};
+use crate::deploy::progress::{FollowUntil, Rollout, await_removal, await_rollout};
 use crate::failure::{Failure, FailureCode, Result};
 use crate::interrupt::wait_for_ctrl_c;
 use crate::older_managers::has_format;
@@ -268,7 +268,7 @@ impl<'a> Verifier<'a> {
         }
         for service in &services {
             if let Some(reason) =
-                tasks_of(self.client, service).await?.iter().find_map(crate::progress::unhealthy_reason)
+                self.client.tasks_of(&service.id).await?.iter().find_map(crate::progress::unhealthy_reason)
             {
                 return Err(Failure::failed(reason));
             }
@@ -309,7 +309,7 @@ impl<'a> Verifier<'a> {
     async fn count_exits<'s>(&self, services: &[&'s v1::Service]) -> Result<Vec<(&'s str, u32)>> {
         let mut counts = Vec::new();
         for service in services {
-            let tasks = tasks_of(self.client, service).await?;
+            let tasks = self.client.tasks_of(&service.id).await?;
             if let Some(failed) = tasks
                 .iter()
                 .find(|it| it.state() == v1::TaskState::Failed)

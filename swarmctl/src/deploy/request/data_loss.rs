@@ -132,8 +132,8 @@ async fn retain_image_volumes(
             container.image = image;
         }
     }
-    let Ok(response) = client.stacks().deploy(request).await else { return };
-    let declared = response.into_inner().image_volumes;
+    let Ok(response) = client.plan_stack(&request).await else { return };
+    let declared = response.image_volumes;
     found.retain(|it| {
         let listed = declared.get(&it.service).filter(|listed| it.image.is_some() && listed.error.is_empty());
         listed.is_none_or(|listed| listed.paths.iter().any(|path| Path::new(path) == Path::new(&it.target)))

@@ -20,9 +20,9 @@ pub async fn send_dry_run(
     request: &mut v1::DeployStackRequest,
     volumes: &Volumes,
 ) -> Result<v1::DeployStackResponse> {
-    let rejection = match client.stacks().deploy(request.clone()).await {
+    let rejection = match client.plan_stack(request).await {
         Err(status) if status.code() == tonic::Code::FailedPrecondition => status,
-        result => return Ok(result?.into_inner()),
+        result => return Ok(result?),
     };
     let mut empty = Vec::new();
     for volume in volumes
@@ -38,7 +38,7 @@ pub async fn send_dry_run(
         return Err(rejection.into());
     }
     request.unmount_volumes.extend(empty);
-    Ok(client.stacks().deploy(request.clone()).await?.into_inner())
+    Ok(client.plan_stack(request).await?)
 }
 
 fn may_be_empty_and_unmounted(volume: &v1::Volume, request: &v1::DeployStackRequest) -> bool {

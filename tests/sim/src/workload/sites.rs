@@ -176,7 +176,36 @@ impl<'a> Draw<'a> {
         let ttl = Duration::from_secs(self.pick([4, 20, 100_000]));
         let preview =
             is_preview.then(|| PreviewRequest { of: SITES[0].to_owned(), name: "pr1".to_owned(), ttl });
-        Some(DeployStack { backups, preview, keep_failed: self.rarely().is_some(), ..deploy_request(&spec) })
+        let mut request =
+            DeployStack { backups, preview, keep_failed: self.rarely().is_some(), ..deploy_request(&spec) };
+        *request.client.tasks =
+            self.with(Feature::TaskIntents, |it| it.task_intent(&mut request.spec)).unwrap_or_default();
+        Some(request)
+    }
+
+    /// Also gives the database an anonymous volume.
+    fn task_intent(&mut self, spec: &mut StackSpec) -> TaskIntent {
+        let mut volume =
+            VolumeSpec { name: self.name("cache"), labels: [].into(), ..spec.volumes[0].clone() };
+        volume.labels.set_anonymous_owner(Some(&spec.services[1].name));
+        spec.services[1].task.container.mounts.push(volume_mount(&volume.name, "/cache"));
+        spec.volumes.push(volume);
+        let mut some =
+            || spec.services.iter().filter(|_| self.rarely().is_some()).map(|it| it.name.clone()).collect();
+        let (recreate, renew_anonymous_volumes) = (some(), some());
+        let defaults = CountDefaults { restart: RestartPolicy::default(), keep_unhealthy: false };
+        TaskIntent {
+            recreate,
+            renew_anonymous_volumes,
+            no_recreate: self.rarely().is_some(),
+            no_start: self.rarely().is_some(),
+            exited: self.pick([ExitedPolicy::Keep, ExitedPolicy::Rerun, ExitedPolicy::Start]),
+            other_count_defaults: spec
+                .services
+                .iter()
+                .map(|it| (it.name.clone(), defaults.clone()))
+                .collect(),
+        }
     }
 
     fn site_spec(&mut self, name: &str) -> ServiceSpec {

@@ -18,7 +18,7 @@ use crate::stacks::{roll_back, wait_for};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-fn schedule(to: &str, hours: u32) -> BackupSchedule {
+pub fn schedule(to: &str, hours: u32) -> BackupSchedule {
     let secret = if to.starts_with("s3:") { "shop_s3" } else { "" };
     BackupSchedule::new(BackupLocation::parse(to, "", "", secret).expect("a location"), HOUR * hours)
 }

@@ -1,6 +1,7 @@
 //! Tests stacks on a simulated cluster: atomic deployment, rollback, failure and removal.
 
 mod dry_run;
+mod intents;
 mod rollbacks;
 
 use std::time::Duration;

@@ -314,7 +314,7 @@ impl<'a> ScopeCheck<'a, '_> {
     }
 
     /// Checks that the volume is an own one, and that no foreign service uses it.
-    fn check_volume(&self, name: &str) -> Verdict {
+    pub(in crate::admission) fn check_volume(&self, name: &str) -> Verdict {
         self.check_own(ResourceKind::Volume, name)?;
         let is_foreign = |user: &&str| self.ownership(ResourceKind::Service, user) == Some(false);
         self.check_not_shared(

@@ -6,8 +6,8 @@ use swarm_model::{
     DesiredState, SecondTry, ServiceSpec, Stack, StackRevision, StackState, StackStatus, Task,
 };
 
-use super::has_failed_permanently;
 use super::rollback_target::{self, RollbackTarget};
+use super::trial::has_failed_permanently;
 use super::trial::{DeploymentBuilder, FinishOptions};
 use crate::admission::{Admission, AdmissionDecision, Command, CommandSubject};
 use crate::orchestrator::{TaskRun, has_completed, rollback_repeats_work};

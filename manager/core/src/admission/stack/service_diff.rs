@@ -25,7 +25,7 @@ pub(super) fn describe_update(current: &Service, new: &ServiceSpec, store: &Stor
 }
 
 /// Counts the tasks that the update starts, replaces or stops.
-fn affected_task_count(current: &Service, new: &ServiceSpec, store: &Store) -> u32 {
+pub(super) fn affected_task_count(current: &Service, new: &ServiceSpec, store: &Store) -> u32 {
     let (before, after) = (slot_count(&current.spec, store), slot_count(new, store));
     if current.spec.stopped {
         return if new.stopped { 0 } else { after };

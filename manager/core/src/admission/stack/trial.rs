@@ -8,7 +8,10 @@
 mod backups;
 mod deliveries;
 mod earlier_releases;
+mod exited;
 mod files;
+mod recreation;
+mod renewal;
 mod routes;
 mod warm_copies;
 
@@ -21,7 +24,7 @@ use swarm_model::{
     StackStatus, SystemFields, UpdateState, VolumeSpec,
 };
 
-use super::service_diff;
+use super::{TaskIntent, service_diff};
 use crate::admission::network::CreateNetwork;
 use crate::admission::service::{CreateService, UpdateService, is_paused};
 use crate::admission::sidecars::check_has_no_sidecars;
@@ -33,6 +36,7 @@ use crate::admission::{
 use crate::orchestrator::{TaskRun, rollback_repeats_work};
 use crate::store::{Action, StackDeployment, Store, stack_of};
 use crate::views::{ApiError, ChangeAction, ResourceKind, StackChange};
+pub(super) use exited::has_failed_permanently;
 
 /// The maximum encoded size of a deployment's actions, which must fit into one Raft log entry.
 const MAX_DEPLOYMENT_BYTES: u64 = 16 << 20;
@@ -51,6 +55,12 @@ pub(super) struct DeploymentBuilder<'a, 'b> {
     pub warnings: Vec<String>,
     /// Whether this deployment is a rollback, which does not resume the paused update of a one-shot service.
     pub is_rollback: bool,
+    intent: TaskIntent,
+    is_dry_run: bool,
+    /// The exited services that run again.
+    reruns: Vec<String>,
+    /// How many of the actions need no revision of the stack.
+    rerun_actions: usize,
 }
 
 #[derive(Default)]
@@ -79,11 +89,24 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
     pub fn new(admission: &'a mut Admission<'b>, stack: String) -> Self {
         let store = admission.store.clone();
         let (actions, claims, changes, warnings) = (Vec::new(), Claims::default(), Vec::new(), Vec::new());
-        Self { stack, admission, store, actions, claims, changes, warnings, is_rollback: false }
+        Self {
+            stack,
+            admission,
+            store,
+            actions,
+            claims,
+            changes,
+            warnings,
+            is_rollback: false,
+            intent: TaskIntent::default(),
+            is_dry_run: false,
+            reruns: Vec::new(),
+            rerun_actions: 0,
+        }
     }
 
     pub fn is_empty(&self) -> bool {
-        self.actions.is_empty()
+        self.actions.len() == self.rerun_actions
     }
 
     pub fn new_revision(&self) -> StackRevision {
@@ -101,7 +124,12 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
 
     /// Converts the builder into the result for the client: the stack's name, the changes and the warnings.
     pub fn into_subject(self) -> CommandSubject {
-        CommandSubject::Deployment { stack: self.stack, changes: self.changes, warnings: self.warnings }
+        CommandSubject::Deployment {
+            stack: self.stack,
+            changes: self.changes,
+            warnings: self.warnings,
+            reruns: self.reruns,
+        }
     }
 
     /// The storage that services use before the deployment.
@@ -179,12 +207,12 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
         Ok(AdmissionDecision::Propose(AdmittedCommand {
             actions: vec![Action::DeployStack(Box::new(deployment))],
             claims,
-            subject: CommandSubject::Deployment { stack: self.stack, changes, warnings },
+            subject: CommandSubject::Deployment { stack: self.stack, changes, warnings, reruns: self.reruns },
         }))
     }
 
-    /// Ends a deployment that changes no object. It still renews a preview, or confirms an automatic rollback.
-    fn without_changes(self, preview: Option<swarm_model::Preview>) -> AdmissionDecision {
+    /// Ends a deployment that changes no object. It still reruns services, renews a preview, or confirms an automatic rollback.
+    fn without_changes(mut self, preview: Option<swarm_model::Preview>) -> AdmissionDecision {
         let renewal =
             preview.map(|it| Action::RenewPreview { stack: self.stack.clone(), expires_at: it.expires_at });
         let rolled_back =
@@ -193,9 +221,11 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
             let status = StackStatus { second_try: None, ..it.status.clone() };
             Action::SetStackStatus { stack: it.name.clone(), version: it.version, status }
         });
-        match renewal.or(confirmation) {
-            Some(action) => AdmissionDecision::propose_one(action, self.into_subject()),
-            None => AdmissionDecision::AlreadyDone(self.into_subject()),
+        let actions: Vec<_> = renewal.or(confirmation).into_iter().chain(self.actions.drain(..)).collect();
+        let (claims, subject) = (std::mem::take(&mut self.claims), self.into_subject());
+        match actions.is_empty() {
+            true => AdmissionDecision::AlreadyDone(subject),
+            false => AdmissionDecision::Propose(AdmittedCommand { actions, claims, subject }),
         }
     }
 
@@ -254,6 +284,7 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
             is_outdated,
             programs_on_port,
             has_started: self.admission.has_started,
+            has_health_check: self.admission.has_health_check,
             try_placement: self.admission.try_placement,
             volume_reports,
             raft_status,
@@ -310,8 +341,7 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
         let ours = self.store.services().filter(|service| self.belongs_to_stack(&service.spec.labels));
         let gone: Vec<Arc<Service>> = ours.filter(must_remove).cloned().collect();
         for service in gone {
-            self.add_action(Action::RemoveService { service: service.id }, &CommandSubject::Nothing)?;
-            self.claims.services.push(service.id);
+            self.remove_service(&service)?;
             let (name, tasks) = (service.spec.name.clone(), service.replicas());
             if !wanted.contains_key(name.as_str()) {
                 let change = StackChange::new(ChangeAction::Remove, ResourceKind::Service, name);
@@ -319,6 +349,11 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
             }
         }
         Ok(())
+    }
+
+    fn remove_service(&mut self, service: &Service) -> Result<(), ApiError> {
+        self.claims.services.push(service.id);
+        self.add_action(Action::RemoveService { service: service.id }, &CommandSubject::Nothing)
     }
 
     /// Creates missing networks. Networks are immutable, and the leader removes unwanted ones once they are unused.
@@ -460,10 +495,12 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
         for spec in wanted {
             let name = spec.name.clone();
             let spec = self
-                .prepare_spec(spec, files)
+                .choose_spec(spec, files)
                 .map_err(|error| error.for_object(ResourceKind::Service, &name))?;
             services.insert(name, spec);
         }
+        self.leave_stopped(&mut services);
+        self.rerun_completed(&mut services)?;
         self.store.reserve_addresses(services.values());
         for (name, spec) in self.other_file_users(&services, files) {
             self.deploy_service(&spec).map_err(|error| error.for_object(ResourceKind::Service, &name))?;
@@ -540,17 +577,21 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
         Ok(())
     }
 
+    /// Deploying the same spec again resumes a paused update.
+    fn needs_update(&self, current: &Service, spec: &ServiceSpec) -> bool {
+        let runs = || self.store.tasks_of_service(current.id).map(|task| TaskRun::from_task(task));
+        *current.spec != *spec
+            || current.update.as_ref().is_some_and(is_paused)
+                && !(self.is_rollback && rollback_repeats_work(current, runs()))
+    }
+
     fn deploy_service(&mut self, spec: &Arc<ServiceSpec>) -> Result<(), ApiError> {
         let Some(current) = self.store.service_by_name(&spec.name).cloned() else {
             self.admit(CreateService { spec: Arc::clone(spec), request_id: None })?;
             self.changes.push(service_diff::describe_creation(spec, &self.store));
             return Ok(());
         };
-        // Deploying the same spec again resumes a paused update.
-        let runs = || self.store.tasks_of_service(current.id).map(|task| TaskRun::from_task(task));
-        let resumes = current.update.as_ref().is_some_and(is_paused)
-            && !(self.is_rollback && rollback_repeats_work(&current, runs()));
-        if current.spec == *spec && !resumes {
+        if !self.needs_update(&current, spec) {
             return Ok(());
         }
         let (service, version) = (current.id.to_string(), current.version);

@@ -57,7 +57,12 @@ impl Command for VerifyStack {
         let ttl = match (self.step, store.stack(&name)) {
             (VerifyStep::Record { has_passed }, _) => {
                 let action = Action::RecordVerification { stack: stack.clone(), has_passed };
-                let subject = CommandSubject::Deployment { stack, changes: Vec::new(), warnings: Vec::new() };
+                let subject = CommandSubject::Deployment {
+                    stack,
+                    changes: Vec::new(),
+                    warnings: Vec::new(),
+                    reruns: Vec::new(),
+                };
                 return Ok(AdmissionDecision::propose_one(action, subject));
             }
             (VerifyStep::CreateVolumes, None) => RESTORE_TTL,

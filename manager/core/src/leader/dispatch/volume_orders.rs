@@ -110,6 +110,7 @@ fn may_be_deleted(observed: &ObservedState, volume: &Volume, node: NodeId, store
         return false;
     }
     let is_awaited = volume.removed
+        || volume.is_new()
         || volume.move_failure.is_some()
         || volume.moving.as_ref().is_some_and(|moving| moving.to == node);
     let services = || store.services_mounting(&volume.name);

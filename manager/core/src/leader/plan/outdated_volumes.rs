@@ -14,9 +14,15 @@ pub(super) fn outdated_volume_reason(spec: &ServiceSpec, draft: &PlanDraft<'_>) 
     store.single_node_volumes(spec).find_map(|volume| {
         let name = &volume.name;
         // A volume that has never had an owner must not start with the data of an earlier volume of that name.
-        let is_new = volume.owner.node.is_none() && volume.owner.epoch == volume.version;
-        if is_new && volume.stale_copies.iter().any(|node| draft.observed.fleet.accepts_new_tasks(*node)) {
-            return Some(BlockReason::new(format!("the data of an earlier volume {name} is being deleted")));
+        if volume.is_new() {
+            let reason =
+                || BlockReason::new(format!("the data of an earlier volume {name} is being deleted"));
+            if volume.stale_copies.iter().any(|node| draft.observed.fleet.accepts_new_tasks(*node)) {
+                return Some(reason().into_transient());
+            }
+            if volume.renewed_from.is_some() {
+                return Some(reason().suggest("to check whether its node is up", "swarmctl node ls"));
+            }
         }
         if reports.node_with_newer_copy(volume).is_some() {
             return Some(BlockReason::new(format!("another node has a newer copy of volume {name}")));

@@ -17,7 +17,9 @@ pub(super) const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Whether the tasks of this removed service must keep running.
 pub(super) fn is_handing_over_routes(removed: &Service, plan: &PlanState, draft: &PlanDraft<'_>) -> bool {
     let (observed, store) = (&*draft.observed, draft.store);
-    if !removed.spec.has_route_backends() || !can_overlap(&removed.spec) {
+    // The replacement of a service with a renewed volume starts only after the old tasks have released it.
+    let awaits_renewal = store.single_node_volumes(&removed.spec).any(|it| it.renewed_from.is_some());
+    if !removed.spec.has_route_backends() || !can_overlap(&removed.spec) || awaits_renewal {
         return false;
     }
     let is_unreported = |task: &Task| task.node.is_some_and(|it| !observed.fleet.has_reported(it));

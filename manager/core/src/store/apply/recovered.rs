@@ -25,6 +25,7 @@ impl Store {
                 Some(volume) if !volume.removed => {
                     let volume = Arc::make_mut(volume);
                     volume.moving = None;
+                    volume.owner.node = volume.owner.node.or(volume.renewed_from.take());
                     volume.stale_copies.clear();
                     volume.pending_trash.clear();
                 }

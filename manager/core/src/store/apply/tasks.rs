@@ -167,6 +167,20 @@ impl Store {
         Ok(StoreChange::TaskUpdated(before))
     }
 
+    /// Marks the tasks as stopped before the service's last change, which makes the orchestrator start their slots.
+    pub(super) fn start_exited(&mut self, stamp: EntryStamp, service: swarm_model::ServiceId) -> Result {
+        let record = self.tables.services.get_mut(&service).ok_or(ApplyError::NotFound("service"))?;
+        Arc::make_mut(&mut record.service).updated_at = stamp.at;
+        let exited = self
+            .tasks_of_service(service)
+            .filter(|it| it.outcome.is_some() && it.desired < DesiredState::Shutdown);
+        let mut changes = vec![StoreChange::Lifecycle(service)];
+        for (id, at) in exited.map(|it| (it.id, it.desired_since)).collect::<Vec<_>>() {
+            changes.push(self.set_desired(EntryStamp { at, ..stamp }, id, DesiredState::Shutdown)?);
+        }
+        Ok(StoreChange::Several(changes))
+    }
+
     pub(super) fn set_unleased(&mut self, stamp: EntryStamp, id: TaskId, unleased: bool) -> Result {
         let task = self.tables.tasks.get_mut(&id).ok_or(ApplyError::NotFound("task"))?;
         if task.outcome.is_some() || task.lease_revoked == unleased {

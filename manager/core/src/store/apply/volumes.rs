@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use swarm_model::{
-    BackupSchedule, DataOwner, FallbackFile, FallbackFiles, NodeId, ServiceSpec, TrashTerms, Volume,
-    VolumeScope,
+    BackupSchedule, DataOwner, FallbackFile, FallbackFiles, FirstBackup, NodeId, ServiceSpec, TrashTerms,
+    Volume, VolumeScope,
 };
 
 use super::{ApplyError, EntryStamp, Result, StoreChange};
@@ -56,7 +56,8 @@ impl Store {
         }
         let volume =
             self.volume(&name).filter(|volume| !volume.removed).ok_or(ApplyError::NotFound("volume"))?;
-        let is_elsewhere = volume.owner.node.is_some_and(|owner| owner != node);
+        let is_elsewhere =
+            volume.owner.node.is_some_and(|owner| owner != node) || volume.renewed_from.is_some();
         self.existing_node(node)?;
         match access {
             VolumeAccessKind::Export | VolumeAccessKind::BackUp => Ok(StoreChange::Nothing),
@@ -211,6 +212,25 @@ impl Store {
         Ok(StoreChange::Several(vec![StoreChange::Volumes(vec![name]), StoreChange::Holds]))
     }
 
+    pub(super) fn renew_volume(
+        &mut self,
+        stamp: EntryStamp,
+        name: String,
+        trash: Option<&TrashTerms>,
+    ) -> Result {
+        let old = Volume::clone(self.volume(&name).ok_or(ApplyError::NotFound("volume"))?);
+        let mut volume = new_volume(stamp, &name, old.scope);
+        let change = self.remove_volume(stamp, name, trash)?;
+        if let Some(removed) = self.volume(&volume.name) {
+            (volume.nodes, volume.stale_copies) = (removed.nodes.clone(), removed.nodes.clone());
+            volume.pending_trash.clone_from(&removed.pending_trash);
+            volume.renewed_from = old.owner.node.or(old.renewed_from).filter(|it| removed.nodes.contains(it));
+        }
+        let Volume { labels, backups, warm_copies, warm_group, .. } = old;
+        self.tables.volumes.put(Arc::new(Volume { labels, backups, warm_copies, warm_group, ..volume }));
+        Ok(change)
+    }
+
     /// Records that `node` has deleted its stale copy of the volume.
     pub(super) fn forget_volume_copy(&mut self, name: String, node: NodeId, epoch: u64) -> Result {
         let is_match = |it: &&mut Arc<Volume>| it.has_stale_copy_on(node) && it.owner.epoch == epoch;
@@ -219,6 +239,12 @@ impl Store {
         volume.nodes.remove(&node);
         volume.stale_copies.remove(&node);
         volume.pending_trash.remove(&node);
+        if volume.renewed_from.take_if(|from| *from == node).is_some()
+            && let Some(schedule) = &mut volume.backups
+        {
+            // Backups of the empty volume must not push out those of its data.
+            schedule.first_backup = Some(FirstBackup::UnlessReplacing);
+        }
         volume.host_path.take_if(|directory| directory.node == node);
         self.remove_if_deleted(&name);
         Ok(StoreChange::Volumes(vec![name]))
@@ -271,7 +297,11 @@ impl Store {
                     None => self.can_adopt_abandoned_data(),
                 };
                 // Do not adopt during a move, because the move may be a failover to a standby copy.
-                is_lost && volume.moving.is_none() && volume.nodes.contains(&node) && !volume.removed
+                is_lost
+                    && volume.renewed_from.is_none()
+                    && volume.moving.is_none()
+                    && volume.nodes.contains(&node)
+                    && !volume.removed
             })
         };
         if !self.tables.nodes.contains_key(&node) || !names.iter().all(can_adopt) {
@@ -362,7 +392,7 @@ impl Store {
             if is_unowned(volume) {
                 volume.owner = DataOwner { node: Some(node), epoch };
             }
-            volume.owner_unverified = false;
+            (volume.owner_unverified, volume.renewed_from) = (false, None);
             volume.nodes.insert(node);
             // After the data was abandoned, a stale copy on the task's node becomes the volume and must not be deleted.
             volume.stale_copies.remove(&node);

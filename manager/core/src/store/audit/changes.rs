@@ -65,6 +65,7 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
         | Action::UpdateHold { .. }
         | Action::RemoveHold { .. }
         | Action::RecordEmptyStart { .. }
+        | Action::StartExited { .. }
         | Action::StartRestore(_)
         | Action::AdvanceRestore { .. }
         | Action::RemoveRestore { .. }
@@ -310,7 +311,7 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
             let before = store.volume(name)?.warm_copies;
             volume(Verb::Update, name, Detail::WarmCopies { before, after: *copies })
         }
-        Action::RemoveVolume { name, .. } => {
+        Action::RemoveVolume { name, .. } | Action::RenewVolume { name, .. } => {
             let nodes = store.volume(name)?.nodes.iter().map(host).collect();
             volume(Verb::Remove, name, Detail::VolumeRemoved { nodes })
         }

@@ -70,7 +70,8 @@ impl Store {
             scope,
             warm_copies: volume.map_or(0, |it| it.warm_copies),
             backups: volume.and_then(|it| it.backups.clone()),
-            is_old_copy: scope == VolumeScope::Single && volume.is_some_and(|it| it.owner.node != Some(node)),
+            is_old_copy: scope == VolumeScope::Single
+                && volume.is_some_and(|it| it.owner.node.or(it.renewed_from) != Some(node)),
         }
     }
 

@@ -23,8 +23,8 @@ const MAX_EXIT_CODE_POLLS: u32 = 20;
 
 /// Shows the logs of the attached services.
 pub struct Output<'a> {
-    client: &'a Client,
-    stack: &'a str,
+    pub client: &'a Client,
+    pub stack: &'a str,
     /// The short names of the services whose logs are shown.
     attached: BTreeSet<String>,
     /// `since` is the start of the command. It applies to the tasks that were already running.
@@ -74,13 +74,11 @@ impl<'a> Output<'a> {
             || self.attached.contains(swarm_compose::cluster::pre_start_owner(service))
     }
 
-    /// Fetches the state, and follows the tasks that have started since.
-    pub async fn refresh(&mut self, run: &ForegroundRun) -> Result<ProjectState> {
-        let state = self.follower.print_during(ProjectState::fetch(self.client, self.stack)).await?;
+    pub fn follow_new_tasks(&mut self, run: &ForegroundRun, state: &ProjectState) {
         let mut containers = state.containers();
         containers.retain(|it| !is_one_off(it.service) && self.is_attached(it.service_name()));
         if self.is_exact {
-            self.lines.prefixes = logs::container_prefixes(&state, &containers);
+            self.lines.prefixes = logs::container_prefixes(state, &containers);
         }
         for container in &containers {
             let is_shown = |task: &&v1::Task| match self.is_exact {
@@ -99,12 +97,16 @@ impl<'a> Output<'a> {
                 self.follower.follow(&task.id, &LogDisplayArgs { since, ..self.lines.clone() }, report);
             }
         }
-        Ok(state)
     }
 
     /// Prints the last lines, and returns the stack's tasks.
     pub async fn finish(mut self, run: &ForegroundRun) -> Vec<v1::Task> {
-        let state = self.refresh(run).await.unwrap_or_default();
+        let state = self
+            .follower
+            .print_during(ProjectState::fetch(self.client, self.stack))
+            .await
+            .unwrap_or_default();
+        self.follow_new_tasks(run, &state);
         let has_ended = |service: &v1::Service| {
             !self.is_attached(state.short_name(service))
                 || state.tasks_of(service).all(|task| !task.has_container())

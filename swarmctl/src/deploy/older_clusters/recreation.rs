@@ -125,10 +125,9 @@ async fn replaced_services(
     probe: v1::DeployStackRequest,
     all: &[v1::ServiceSpec],
 ) -> Result<BTreeSet<String>> {
-    let probe = v1::DeployStackRequest { dry_run: true, ..probe };
-    match client.retry(|| async { client.stacks().deploy(probe.clone()).await }).await {
+    match client.retry(|| client.plan_stack(&probe)).await {
         Ok(response) => {
-            let changes = response.into_inner().changes.into_iter();
+            let changes = response.changes.into_iter();
             Ok(changes.filter(|it| it.kind == "service" && it.tasks > 0).map(|it| it.name).collect())
         }
         Err(status) if matches!(status.code(), Code::InvalidArgument | Code::FailedPrecondition) => {
