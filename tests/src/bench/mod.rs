@@ -5,6 +5,7 @@ pub mod balance;
 pub mod build;
 pub mod commit;
 pub mod dashboard;
+pub mod distance;
 pub mod docker_api;
 mod docker_engine;
 pub mod exec;

@@ -9,9 +9,9 @@ use swarm_tests::bench::programs::{
 };
 use swarm_tests::bench::supervisor::supervise;
 use swarm_tests::bench::{
-    backup, balance, build, commit, dashboard, docker_api, exec, failover, fleet, idle, ingress, logs, moves,
-    network, node_loss, outliers, overview, peer_distribution, placement, preview, ready, rebuild, scheduler,
-    secret, shop, start, store, submit, undo, up, visitors, volume, wake,
+    backup, balance, build, commit, dashboard, distance, docker_api, exec, failover, fleet, idle, ingress,
+    logs, moves, network, node_loss, outliers, overview, peer_distribution, placement, preview, ready,
+    rebuild, scheduler, secret, shop, start, store, submit, undo, up, visitors, volume, wake,
 };
 use tracing_subscriber::EnvFilter;
 
@@ -88,6 +88,8 @@ enum Benchmark {
     Steady(fleet::steady::Options),
     /// `up` of many services, new or unchanged, or of five services against Docker Compose (root)
     Up(up::Options),
+    /// Round trips of commands, and rates of transfers, from a laptop at 100 ms, against Docker Compose and ssh (root)
+    Distance(distance::Options),
     /// `service create` and `update` of three replicas with `--wait-until ready`, against Docker Swarm (root)
     Ready(ready::Options),
     /// Time until a preview of five services serves HTTPS; what 100 sleeping and expired previews leave behind (root)
@@ -145,6 +147,7 @@ impl Benchmark {
             Self::Backup(options) => cluster(&options.programs()),
             Self::Build(options) => cluster(&options.programs()),
             Self::Ingress(options) => cluster(&options.programs()),
+            Self::Distance(_) => cluster(&distance::programs()),
             Self::Up(options) => cluster(&options.programs()),
             Self::Rebuild(options) => cluster(&options.programs()),
         }
@@ -212,6 +215,7 @@ fn run(arguments: &Arguments) -> anyhow::Result<()> {
         Benchmark::Outliers(options) => outliers::run(options)?,
         Benchmark::Visitors(options) => visitors::run(options)?,
         Benchmark::Steady(options) => fleet::steady::run(options)?,
+        Benchmark::Distance(options) => distance::run(options)?,
         Benchmark::Up(options) => up::run(options)?,
         Benchmark::Preview(options) => preview::run(options)?,
         Benchmark::Ready(options) => ready::run(options)?,

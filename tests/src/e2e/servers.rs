@@ -154,7 +154,7 @@ impl Servers {
     }
 }
 
-fn write_executable(path: &Path, text: &str) {
+pub(super) fn write_executable(path: &Path, text: &str) {
     fs::create_dir_all(path.parent().expect(SETUP)).expect(SETUP);
     fs::write(path, text).expect(SETUP);
     fs::set_permissions(path, fs::Permissions::from_mode(0o755)).expect(SETUP);

@@ -2,6 +2,7 @@
 
 mod lost_link;
 mod tokens;
+mod vanished_laptop;
 
 use std::process::Stdio;
 
