@@ -36,7 +36,7 @@ pub struct WatchFilter {
     /// Limits services and tasks to this service.
     pub service: Option<ServiceId>,
     pub stack: Option<String>,
-    /// Whether the watcher is told each time that it has received all changes.
+    /// Whether the watcher gets a mark each time that it has received all changes.
     pub mark_batches: bool,
 }
 

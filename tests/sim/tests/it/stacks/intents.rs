@@ -68,7 +68,7 @@ fn scaling_keeps_the_defaults_of_the_earlier_count_unless_the_definition_changes
     assert_eq!(effect(&mut world, request(&spec, scaled), WEB), (0, 1));
     assert!(world.service(WEB).service.spec.task.container.keep_unhealthy);
     let refused = world.command(request(&shop(), |it| it.no_recreate = true)).unwrap_err();
-    assert!(refused.to_string().contains("definition has changed"), "{refused}");
+    assert!(format!("{refused:?}").contains("definition has changed"), "{refused}");
 }
 
 #[test]
@@ -129,6 +129,8 @@ fn a_renewal_spares_shared_volumes_and_a_rejected_one_changes_nothing() {
 #[test]
 fn a_renewal_stops_a_routed_reader_of_the_volume() {
     let (mut world, mut spec) = deployed_shop(1);
+    spec.services[0].ports.clear();
+    deploy_and_wait(&mut world, &spec);
     spec.services[0].routes = vec![specs::route("shop.test", "/", 80)];
     spec.services[0].task.container.mounts =
         vec![Mount { read_only: true, ..specs::volume_mount("shop_data", "/static") }];
