@@ -49,10 +49,7 @@ impl FarLaptop {
     pub fn add_ssh(&mut self, cluster: &Cluster, docker_socket: &Path) {
         let (home, node) = (self.home.display(), cluster.address(1));
         let programs = [
-            (
-                "server/local/bin/swarmctl",
-                format!("'{}' -H 'unix://{}'", binary("swarmctl").display(), cluster.socket(1).display()),
-            ),
+            ("server/local/bin/swarmctl", format!("'{}'", binary("swarmctl").display())),
             ("server/local/bin/docker", format!("/usr/bin/docker -H 'unix://{}'", docker_socket.display())),
             (
                 "bin/ssh",
@@ -73,6 +70,10 @@ impl FarLaptop {
             let output = Output::of(&mut self.shell("ssh server true"));
             ensure(output.code == 0, output.stderr)
         });
+        self.ok(&format!(
+            "ssh server \"mkdir /run/swarm; ln -s '{}' /run/swarm/swarmd.sock\"",
+            cluster.socket(1).display()
+        ));
         self.ok("swarmctl context create ssh --ssh root@server; swarmctl context use prod");
     }
 
