@@ -126,7 +126,7 @@ impl Cli {
     /// Parses `arguments` in native mode. The first argument is the program's name.
     #[cfg(test)]
     pub fn read(arguments: impl IntoIterator<Item = OsString>) -> Result<Self, clap::Error> {
-        Self::read_in_mode(arguments, ComposeMode::Native)
+        Self::read_in_mode(arguments, ComposeMode::default())
     }
 
     /// Parses `arguments` with [`Self::definition`]. The first argument is the program's name.

@@ -74,7 +74,7 @@ fn main() -> ExitCode {
         Ok(cli) => cli::Cli { command: cli.command.canonical(), ..cli },
         Err(error) => {
             let code = report_usage_error(&error, arguments);
-            return if mode.is_exact() && is_compose && error.use_stderr() {
+            return if mode.has_compose_exit_codes && is_compose && error.use_stderr() {
                 ExitCode::FAILURE
             } else {
                 code
@@ -99,7 +99,7 @@ fn main() -> ExitCode {
 
 /// Compose exits with 1 after any error of its own.
 fn with_exit_code_of(mode: ComposeMode, mut failure: failure::Failure) -> failure::Failure {
-    if mode.is_exact() && !failure.is_broken_pipe() {
+    if mode.has_compose_exit_codes && !failure.is_broken_pipe() {
         failure.code = failure::FailureCode::Failed;
     }
     failure

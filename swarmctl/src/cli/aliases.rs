@@ -50,7 +50,7 @@ impl Command {
             Self::Up(args) => &mut args.deploy.stack_args.project,
             Self::Down(args) => &mut args.project,
             Self::Compose(args) => &mut args.project,
-            _ => return ComposeMode::Native,
+            _ => return ComposeMode::default(),
         };
         project.mode = mode;
         mode

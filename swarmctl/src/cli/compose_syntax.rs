@@ -17,13 +17,13 @@ fn adapt(command: Command, mode: ComposeMode) -> Command {
     let removes_orphans =
         std::env::var("COMPOSE_REMOVE_ORPHANS").is_ok_and(|it| go_boolean(&it) == Some(true));
     // In native mode, `run` ignores `--remove-orphans`.
-    let is_exact_run = mode.is_exact() && command.get_name() == "run";
+    let is_exact_run = mode.keeps_orphans && command.get_name() == "run";
     let set_default = |argument: Arg| match argument.get_id().as_str() {
         "_ignored" if is_exact_run => argument.alias(None).aliases(["quiet-build", "quiet"]),
         "remove_orphans" if is_exact_run => {
             argument.long("remove-orphans").default_value(removes_orphans.to_string())
         }
-        "remove_orphans" if mode.is_exact() => argument.default_value(removes_orphans.to_string()),
+        "remove_orphans" if mode.keeps_orphans => argument.default_value(removes_orphans.to_string()),
         _ => argument,
     };
     // Scripts that collect flags in variables repeat some.
@@ -106,24 +106,27 @@ mod tests {
             ("compose run --rm=true -T=true web", "compose run --rm -T web"),
             ("compose logs --follow=false --tail 1 --tail 2", "compose logs --tail 2"),
         ] {
-            assert_eq!(parsed(spelling, ComposeMode::Native), parsed(plain, ComposeMode::Native));
+            assert_eq!(parsed(spelling, ComposeMode::default()), parsed(plain, ComposeMode::default()));
         }
         for line in
             ["compose run -u a web tool --rm=false", "compose exec web tool -T=true", "run a b --rm=true"]
         {
-            assert!(parsed(line, ComposeMode::Native).contains(line.rsplit(' ').next().unwrap()), "{line}");
+            assert!(
+                parsed(line, ComposeMode::default()).contains(line.rsplit(' ').next().unwrap()),
+                "{line}"
+            );
         }
     }
 
     #[test]
     fn only_native_up_removes_orphans_by_default() {
         let removes = |line, mode| parsed(line, mode).contains("remove_orphans: true");
-        assert!(removes("compose up", ComposeMode::Native) && removes("stack deploy", ComposeMode::Exact));
+        assert!(removes("compose up", ComposeMode::default()) && removes("stack deploy", ComposeMode::EXACT));
         assert!(
-            !removes("compose up", ComposeMode::Exact) && !removes("compose create", ComposeMode::Native)
+            !removes("compose up", ComposeMode::EXACT) && !removes("compose create", ComposeMode::default())
         );
-        assert!(removes("compose up --remove-orphans", ComposeMode::Exact));
+        assert!(removes("compose up --remove-orphans", ComposeMode::EXACT));
         let run = "compose run --remove-orphans web";
-        assert!(removes(run, ComposeMode::Exact) && !removes(run, ComposeMode::Native));
+        assert!(removes(run, ComposeMode::EXACT) && !removes(run, ComposeMode::default()));
     }
 }

@@ -46,8 +46,8 @@ impl Invocation {
         let program = arguments.first().and_then(|path| Path::new(path).file_name());
         if program.is_none_or(|name| name != "docker-compose") {
             return match variable(MODE_ENV_VAR).as_deref() {
-                None | Some("native") => Ok(Self::Command(arguments, ComposeMode::Native)),
-                Some("docker") => Ok(Self::Command(arguments, ComposeMode::Exact)),
+                None | Some("native") => Ok(Self::Command(arguments, ComposeMode::default())),
+                Some("docker") => Ok(Self::Command(arguments, ComposeMode::EXACT)),
                 Some(other) => {
                     Err(Failure::usage(format!("invalid {MODE_ENV_VAR}={other:?}: use docker or native")))
                 }
@@ -67,7 +67,7 @@ impl Invocation {
         };
         let selection = selection.map(cluster_option).transpose()?.flatten();
         let start = ["swarmctl".to_owned()].into_iter().chain(selection).chain(["compose".to_owned()]);
-        Ok(Self::Command(start.map(OsString::from).chain(words).collect(), ComposeMode::Exact))
+        Ok(Self::Command(start.map(OsString::from).chain(words).collect(), ComposeMode::EXACT))
     }
 }
 

@@ -50,8 +50,13 @@ pub async fn run(client: &Client, args: RunArgs) -> Result<ExitCode> {
         restart.condition = v1::restart_policy::Condition::None as i32;
     }
     let RunArgs { interactive, detach_keys, timeout, .. } = args;
-    let session =
-        RunOptions { interactive, detach_keys, timeout, keeps_container: false, mode: ComposeMode::Native };
+    let session = RunOptions {
+        interactive,
+        detach_keys,
+        timeout,
+        keeps_container: false,
+        mode: ComposeMode::default(),
+    };
     run_once(client, spec, &session).await
 }
 
@@ -283,7 +288,7 @@ fn report_exit(status: &v1::TaskStatus, mode: ComposeMode) -> Result<ExitCode> {
         None if status.state() == v1::TaskState::Complete => Ok(ExitCode::SUCCESS),
         None => {
             eprintln!("error: the container did not run\n  why: {}", status.error);
-            Ok(if mode.is_exact() { ExitCode::FAILURE } else { NEVER_RAN_EXIT_CODE.into() })
+            Ok(if mode.has_compose_exit_codes { ExitCode::FAILURE } else { NEVER_RAN_EXIT_CODE.into() })
         }
     }
 }

@@ -39,13 +39,13 @@ pub async fn keep_existing(
         let service = project.application.get("services").and_then(|services| services.get(name));
         args.images.build || service.is_some_and(|it| it.text_of("pull_policy") == "build")
     };
-    let (is_exact, mut kept) = (args.project.mode.is_exact(), BTreeMap::new());
+    let (mode, mut kept) = (args.project.mode, BTreeMap::new());
     for (name, member) in stack.services.iter().filter(|(name, _)| !always_builds(name)) {
         let Some(build) = &member.build else { continue };
         let image = &member.spec.task.container.image.name;
         let Some((digest, labels)) = stored_image(client, image).await else { continue };
         match labels.build_arguments() {
-            _ if is_exact => {}
+            _ if mode.keeps_built_images => {}
             Some(_) if args.images.no_build => continue,
             Some(names) if labels.build_sources() != sources_digest(build).ok().as_ref() => {
                 eprintln!(

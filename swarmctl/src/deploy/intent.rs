@@ -52,5 +52,5 @@ pub fn task_intent(
 }
 
 pub fn exited_policy(args: &StackSpecArgs) -> Exited {
-    if args.project.mode.is_exact() || args.up.no_start { Exited::Start } else { Exited::Rerun }
+    if args.project.mode.starts_containers || args.up.no_start { Exited::Start } else { Exited::Rerun }
 }

@@ -82,7 +82,7 @@ pub async fn prepare(
     seed_volumes::check_still_uploadable(client, &stack, &volumes).await?;
     request::scale(&mut stack, &stack_args.scale)?;
     stack.apply_container_defaults();
-    if stack_args.project.mode.is_exact() {
+    if stack_args.project.mode.starts_containers {
         stack.apply_exact_defaults().map_err(super::project::to_failure)?;
     }
     up_options::apply(client, stack_args, &project, &mut stack).await?;

@@ -9,6 +9,7 @@ use swarm_proto::v1;
 use crate::cli::{ContainerStatus, ProjectArgs};
 use crate::client::Client;
 use crate::commands::exec;
+use crate::compose_mode::ComposeMode;
 use crate::containers::{Container, ProjectState, is_one_off};
 use crate::deploy::{name_clash, project, resolve_name, seed_volumes};
 use crate::failure::{Failure, Result};
@@ -20,7 +21,7 @@ pub struct DeployedServices {
     pub files: Option<Project>,
     /// The short names of the selected services. `None` selects all.
     selected: Option<BTreeSet<String>>,
-    is_exact: bool,
+    mode: ComposeMode,
 }
 
 impl DeployedServices {
@@ -29,19 +30,20 @@ impl DeployedServices {
     /// In native mode, a name must be deployed. In exact mode, it must be in the files, and only the services of their
     /// active profiles are selected.
     pub async fn find(client: &Client, args: &ProjectArgs, names: &[String]) -> Result<Self> {
-        let is_exact = args.mode.is_exact();
-        let files = if is_exact { open_files(args, names)? } else { None };
+        let mode = args.mode;
+        let files = if mode.selects_from_files { open_files(args, names)? } else { None };
         let stack = match &files {
             Some(files) if args.preview.is_none() => {
                 name_clash::check_origin(client, files, &seed_volumes::list_volumes(client).await?).await?;
                 files.project_name.clone()
             }
-            None if is_exact => resolve_name(client, stated_name(args), args).await?,
+            None if mode.selects_from_files => resolve_name(client, stated_name(args), args).await?,
             Some(_) | None => resolve_name(client, args.project_name.clone(), args).await?,
         };
         let state = ProjectState::fetch(client, &stack).await?;
-        if let Some(name) =
-            names.iter().find(|name| !is_exact && state.service(&format!("{stack}_{name}")).is_none())
+        if let Some(name) = names
+            .iter()
+            .find(|name| !mode.selects_from_files && state.service(&format!("{stack}_{name}")).is_none())
         {
             return Err(Failure::failed(format!("service {name:?} not found in stack {stack}"))
                 .hint("swarmctl compose ps --all --services lists the deployed services"));
@@ -50,12 +52,12 @@ impl DeployedServices {
             [] => files.as_ref().map(service_names),
             _ => Some(names.iter().cloned().collect()),
         };
-        Ok(Self { state, files, selected, is_exact })
+        Ok(Self { state, files, selected, mode })
     }
 
     /// Like [`Self::find`], but ignores whether the files have the services.
     pub async fn find_in_cluster(client: &Client, args: &ProjectArgs, names: &[String]) -> Result<Self> {
-        if !args.mode.is_exact() {
+        if !args.mode.selects_from_files {
             return Self::find(client, args, names).await;
         }
         let selected = (!names.is_empty()).then(|| names.iter().cloned().collect());
@@ -73,7 +75,8 @@ impl DeployedServices {
 
     pub fn is_selected(&self, service: &v1::Service) -> bool {
         let name = self.state.short_name(service);
-        let is_step_of = |names: &BTreeSet<String>| self.is_exact && names.contains(pre_start_owner(name));
+        let is_step_of =
+            |names: &BTreeSet<String>| self.mode.selects_from_files && names.contains(pre_start_owner(name));
         self.selected.as_ref().is_none_or(|names| names.contains(name) || is_step_of(names))
     }
 
@@ -94,7 +97,7 @@ impl DeployedServices {
     /// Returns the full names of the selected services. In native mode, it is an error if there are none.
     pub fn full_names(&self) -> Result<Vec<String>> {
         let names: Vec<String> = self.services().map(|service| service.name().to_owned()).collect();
-        if names.is_empty() && !self.is_exact {
+        if names.is_empty() && !self.mode.selects_from_files {
             return Err(
                 Failure::failed(format!("stack {} has no services", self.state.stack)).hint("swarmctl up")
             );
@@ -157,7 +160,7 @@ pub async fn running_tasks(
     deployed.state = ProjectState::fetch(client, &stack).await?;
     let mut tasks = deployed.tasks();
     // Compose falls back to a one-off container of the service.
-    if tasks.iter().all(|task| !task.has_container()) && index.is_none() && deployed.is_exact {
+    if tasks.iter().all(|task| !task.has_container()) && index.is_none() && deployed.mode.keeps_one_offs {
         tasks = deployed.containers().iter().filter_map(|it| it.task).cloned().collect();
     }
     tasks.retain(|it| it.has_container() && index.is_none_or(|slot| slot == it.slot));
@@ -170,7 +173,7 @@ pub async fn running_tasks(
     tasks.dedup_by_key(|task| task.slot);
     if tasks.is_empty() {
         let slot = index.map(|slot| format!(" for replica {slot}")).unwrap_or_default();
-        let message = match deployed.is_exact {
+        let message = match deployed.mode.prints_containers {
             true => format!("service {service:?} is not running{slot}"),
             false => format!("service {service} has no running task{slot}"),
         };

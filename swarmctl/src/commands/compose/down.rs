@@ -33,7 +33,7 @@ pub async fn run(client: &Client, mut args: DownArgs) -> Result<()> {
         // A one-off container that stays, or another project, keeps the volumes that it mounts.
         let has_other_user = |volume: &v1::Volume| volume.services.iter().any(|name| !removed.contains(name));
         let is_blocked = args.volumes
-            && args.project.mode.is_exact()
+            && args.project.mode.keeps_one_offs
             && args.project.preview.is_none()
             && (!kept.is_empty() || removal::volumes_of(client, stack).await?.iter().any(has_other_user));
         let volumes = if is_blocked {
@@ -77,11 +77,11 @@ pub async fn run(client: &Client, mut args: DownArgs) -> Result<()> {
 
 /// Returns full names. In exact mode, one-off containers and the services that are not selected need `--remove-orphans`.
 fn services_to_remove(deployed: &DeployedServices, args: &DownArgs) -> Result<Vec<String>> {
-    let is_exact = args.project.mode.is_exact();
+    let mode = args.project.mode;
     let is_removed = |service: &&v1::Service| {
         // A native `compose run` in the foreground removes its container itself.
         let is_kept = service.spec.as_ref().is_some_and(|spec| spec.labels.docker_container().is_some());
-        let includes_one_off = if is_exact { args.remove_orphans } else { is_kept };
+        let includes_one_off = if mode.keeps_one_offs { args.remove_orphans } else { is_kept };
         deployed.is_selected(service) && (!is_one_off(service) || includes_one_off)
     };
     let mut names: BTreeSet<_> =
@@ -100,7 +100,8 @@ fn services_to_remove(deployed: &DeployedServices, args: &DownArgs) -> Result<Ve
     // After `-p` without `-f`, the files in this directory may belong to another project.
     let has_own_files = args.project.project_name.is_none() || !args.project.file.is_empty();
     if args.remove_orphans
-        && (deployed.files.is_some() || !is_exact && !args.services.is_empty() && has_own_files)
+        && (deployed.files.is_some()
+            || !mode.selects_from_files && !args.services.is_empty() && has_own_files)
     {
         names.extend(deployed.orphans(&project::open(&args.project)?));
     }

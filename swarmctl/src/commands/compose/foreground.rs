@@ -31,7 +31,7 @@ pub async fn up(
     names: &[String],
     options: &ForegroundArgs,
 ) -> Result<ExitCode> {
-    let is_exact = args.stack_args.project.mode.is_exact();
+    let mode = args.stack_args.project.mode;
     let earlier_tasks = client.list_tasks().await?.into_iter().map(|task| (task.id.clone(), task)).collect();
     let (startup, since) =
         (Startup::begin(client).await?, jiff::Timestamp::now().as_microsecond().unsigned_abs());
@@ -41,7 +41,11 @@ pub async fn up(
     let full_name = |name: &String| format!("{}_{name}", stack.name);
     let all: Vec<String> = stack.services.iter().map(|spec| spec.name.clone()).collect();
     // Compose leaves the dependencies of the named services running, and ignores their exits.
-    let own = if is_exact && !names.is_empty() { names.iter().map(full_name).collect() } else { all.clone() };
+    let own = if mode.starts_containers && !names.is_empty() {
+        names.iter().map(full_name).collect()
+    } else {
+        all.clone()
+    };
     let run = ForegroundRun {
         specs: started_specs(client, &all)
             .await?
@@ -55,7 +59,7 @@ pub async fn up(
     let mut output = Output::new(client, &args, options, &stack.name, names, since)?;
     let goal = StartGoal { services: all, ..StartGoal::default() };
     let failed_start = async {
-        if is_exact {
+        if mode.starts_containers {
             startup.finish(client, &stack.name, &goal, args.wait.timeout).await?;
         }
         if options.watch {
@@ -71,7 +75,8 @@ pub async fn up(
             return Err(failure);
         }
     };
-    let is_over = is_exact && matches!(reason, Ok(Ok(StopReason::AllCompleted | StopReason::Unhealthy(_))));
+    let is_over = mode.starts_containers
+        && matches!(reason, Ok(Ok(StopReason::AllCompleted | StopReason::Unhealthy(_))));
     let stopped = if is_over { Ok(()) } else { stop(client, &args, &own, &mut output, &mut signals).await };
     let tasks = output.finish(&run).await;
     crate::deploy::seed_volumes::stored_copy::save(client, &stack).await;
@@ -79,7 +84,7 @@ pub async fn up(
     stopped?;
     match reason {
         Ok(reason) => exit_code(&run, reason, &tasks),
-        Err(_) if is_exact => Ok(exec::exit_code(EXIT_INTERRUPTED)),
+        Err(_) if mode.has_compose_exit_codes => Ok(exec::exit_code(EXIT_INTERRUPTED)),
         Err(signal) => Ok(signal.into()),
     }
 }
@@ -104,13 +109,13 @@ async fn stop(
     signals: &mut TerminationSignals,
 ) -> Result<()> {
     let wait = WaitArgs { detach: false, quiet: true, timeout: args.wait.timeout };
-    if output.is_exact {
+    if output.mode.prints_containers {
         crate::stdio::print_results_to_stderr();
     }
     let stopping = stop_timeout::stop(client, names, args.stack_args.up.stop_timeout, &wait);
     tokio::select! {
         stopped = output.follower.print_during(stopping) => stopped,
-        code = signals.wait() => match output.is_exact {
+        code = signals.wait() => match output.mode.starts_containers {
             true => control::kill(client, names, "KILL", &wait).await,
             false => std::process::exit(code.into()),
         },
@@ -139,8 +144,8 @@ async fn watch(
             Some(reason) => return Ok(reason),
             None if !is_stopped || !tasks.iter().all(v1::Task::has_ended) => {}
             // A failed start stops the services that wait for it, and reports the failure itself.
-            None if output.is_exact && !waiting.is_empty() && started.elapsed() < timeout => {}
-            None if output.is_exact => return Ok(StopReason::AllCompleted),
+            None if output.mode.starts_containers && !waiting.is_empty() && started.elapsed() < timeout => {}
+            None if output.mode.starts_containers => return Ok(StopReason::AllCompleted),
             None => return Err(Failure::failed("another command stopped the services")),
         }
         waiting.retain(|spec| !run.has_started(spec, &tasks));

@@ -22,7 +22,7 @@ use crate::task_stream;
 
 /// Finds the services of a command that changes them. Compose prints nothing to stdout for such a command.
 pub async fn select(client: &Client, project: &ProjectArgs, names: &[String]) -> Result<DeployedServices> {
-    if project.mode.is_exact() {
+    if project.mode.prints_containers {
         crate::stdio::print_results_to_stderr();
     }
     DeployedServices::find(client, project, names).await
@@ -46,7 +46,7 @@ pub async fn start(
     let deployed = select(client, project, &args.services).await?.with_dependencies();
     let (state, mut names) = (&deployed.state, deployed.full_names()?);
     refresh::warn_of_transient_mounts(client, &names).await;
-    if !project.mode.is_exact() {
+    if !project.mode.starts_containers {
         return control::start_with(client, &names, policy, &args.wait).await;
     }
     if state.containers().iter().all(|it| is_one_off(it.service))
@@ -109,7 +109,7 @@ pub async fn restart(client: &Client, project: &ProjectArgs, args: &ComposeResta
         |it: &v1::Service| it.spec.as_ref().is_some_and(|spec| spec.schedule.is_some() && !spec.stopped);
     let selected = deployed.services().filter(|service| !is_idle_job(service) || !args.services.is_empty());
     let mut names: Vec<String> = selected.map(|service| service.name().to_owned()).collect();
-    if !project.mode.is_exact() {
+    if !project.mode.starts_containers {
         stop_timeout::set(client, &names, args.stop).await?;
         return refresh::restart(client, project, &names, &args.wait).await;
     }
@@ -159,7 +159,7 @@ pub async fn kill(
     if includes_orphans && target.services.is_empty() {
         deployed.select_all();
     }
-    let names = match project.mode.is_exact() {
+    let names = match project.mode.starts_containers {
         true => running_services(&deployed.containers()),
         false => deployed.full_names()?,
     };
@@ -213,7 +213,7 @@ pub async fn set_paused(
     };
     ProjectState::wait_until(client, &deployed.state.stack, WaitArgs::default().timeout, check).await?;
     changed.iter().filter_map(|it| it.task).for_each(|task| println!("{}", task.name()));
-    match done.first().filter(|_| project.mode.is_exact()) {
+    match done.first().filter(|_| project.mode.has_compose_exit_codes) {
         Some(it) if is_paused => Err(Failure::failed(format!("container {} is already paused", it.name()))),
         Some(it) => Err(Failure::failed(format!("container {} is not paused", it.name()))),
         None => Ok(()),
@@ -228,11 +228,11 @@ pub async fn wait(
     removes_project: bool,
 ) -> Result<ExitCode> {
     let mut deployed = DeployedServices::find_in_cluster(client, &project, names).await?;
-    if !project.mode.is_exact() {
+    if !project.mode.starts_containers {
         await_containers(client, &mut deployed).await?;
     }
     let mut containers = deployed.containers();
-    containers.retain(|it| it.is_up() || !project.mode.is_exact() && it.exit_code().is_some());
+    containers.retain(|it| it.is_up() || !project.mode.starts_containers && it.exit_code().is_some());
     let (stack, mut code) = (&deployed.state.stack, 0);
     let mut waiting: Vec<&v1::Task> = containers.iter().filter_map(|it| it.task).collect();
     if waiting.is_empty() {

@@ -23,7 +23,7 @@ pub async fn list_images(client: &Client, project: &ProjectArgs, args: &ComposeI
     let mut replicas = Vec::new();
     for container in deployed.containers().iter().filter(|it| !is_one_off(it.service)) {
         let Some(task) = container.task else { continue };
-        let name = if project.mode.is_exact() { container.name() } else { task.name() };
+        let name = if project.mode.prints_containers { container.name() } else { task.name() };
         replicas.push((
             name,
             client.tasks().get(v1::GetTaskRequest { task: task.id.clone() }).await?.into_inner(),
@@ -106,16 +106,17 @@ pub async fn list_projects(client: &Client, mode: ComposeMode, args: &ComposeLsA
 fn project_row(state: &ProjectState, mode: ComposeMode, shows_all: bool) -> Option<Row> {
     let is_active = |it: &Container<'_>| it.is_up() || it.service.asleep;
     let mut containers = state.containers();
-    containers
-        .retain(|it| if mode.is_exact() { shows_all || is_active(it) } else { !is_one_off(it.service) });
-    if !containers.iter().any(|it| shows_all || is_active(it)) && (mode.is_exact() || !shows_all) {
+    containers.retain(|it| {
+        if mode.prints_containers { shows_all || is_active(it) } else { !is_one_off(it.service) }
+    });
+    if !containers.iter().any(|it| shows_all || is_active(it)) && (mode.prints_containers || !shows_all) {
         return None;
     }
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for container in &containers {
         let name = match container.status {
             _ if container.service.asleep => "asleep",
-            ContainerStatus::Paused | ContainerStatus::Restarting if !mode.is_exact() => "running",
+            ContainerStatus::Paused | ContainerStatus::Restarting if !mode.prints_containers => "running",
             status => status.name(),
         };
         *counts.entry(name).or_default() += 1;

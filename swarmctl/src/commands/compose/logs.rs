@@ -15,7 +15,7 @@ pub async fn run(client: &Client, project: &ProjectArgs, args: ComposeLogsArgs) 
         return Err(Failure::usage("--index requires exactly one service"));
     }
     let searches = lines.grep.is_some() || lines.source.is_some();
-    if !project.mode.is_exact() || searches {
+    if !project.mode.prints_containers || searches {
         let stack = deploy::resolve_name(client, project.project_name.clone(), project).await?;
         let targets = match index {
             Some(slot) => vec![LogTarget::resolve(client, &format!("{stack}_{}.{slot}", services[0])).await?],

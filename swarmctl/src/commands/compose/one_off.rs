@@ -27,7 +27,7 @@ pub async fn run(client: &Client, project: ProjectArgs, args: &ComposeRunArgs) -
         Some(_) => Some(ProjectFiles::Upload),
         None => ProjectFiles::from_environment().map_err(Failure::usage)?,
     };
-    if mode.is_exact() {
+    if mode.keeps_orphans {
         super::up::handle_orphans(client, &project, args.remove_orphans, true).await?;
     }
     let run_mounts =
@@ -39,7 +39,7 @@ pub async fn run(client: &Client, project: ProjectArgs, args: &ComposeRunArgs) -
         (false, false) => TransientServices::One(name.clone()),
     };
     let run_target = Some(RunTarget { service: name.clone(), with_dependencies: !args.no_deps });
-    let no_deps = args.no_deps && mode.is_exact();
+    let no_deps = args.no_deps && mode.starts_containers;
     let stack_args = StackSpecArgs {
         project: ProjectArgs { run_mounts, ..project },
         up: UpOptions { no_deps, transient, run_target, ..UpOptions::default() },
@@ -57,9 +57,9 @@ pub async fn run(client: &Client, project: ProjectArgs, args: &ComposeRunArgs) -
     }
     let template_task = template.task.clone().unwrap_or_default();
     let stack = template.labels.get(Stack::LABEL).cloned().unwrap_or_default();
-    let keeps_container = (args.detach || mode.is_exact()) && !args.rm;
+    let keeps_container = (args.detach || mode.keeps_one_offs) && !args.rm;
     let mut spec = one_off_service(template, name, overrides, args);
-    if args.detach || mode.is_exact() {
+    if args.detach || mode.keeps_one_offs {
         add_project_labels(&mut spec, &stack, name);
     }
     if args.detach || keeps_container {

@@ -26,7 +26,8 @@ pub async fn run(client: &Client, project: &ProjectArgs, mut args: ComposePsArgs
             |_| Failure::usage(format!("invalid filter status={value}")).hint("swarmctl compose ps --help");
         args.status.push(ContainerStatus::from_str(&value, false).map_err(invalid)?);
     }
-    if let Some((key, _)) = args.ps.list.filter.first().filter(|_| project.mode.is_exact() || args.names_only)
+    if let Some((key, _)) =
+        args.ps.list.filter.first().filter(|_| project.mode.prints_containers || args.names_only)
     {
         return Err(Failure::usage(format!("unknown filter {key}")).hint("the supported filter is status"));
     }
@@ -39,14 +40,14 @@ pub async fn run(client: &Client, project: &ProjectArgs, mut args: ComposePsArgs
     let shows_all = args.ps.all || !args.status.is_empty();
     let mut containers = deployed.containers();
     containers.retain(|it| match args.status[..] {
-        [] => shows_all || it.is_up() && !(project.mode.is_exact() && is_one_off(it.service)),
+        [] => shows_all || it.is_up() && !(project.mode.prints_containers && is_one_off(it.service)),
         _ => args.status.contains(&it.status),
     });
-    if !args.orphans && !project.mode.is_exact() {
+    if !args.orphans && !project.mode.selects_from_files {
         let orphans = deployed.orphans(&project::open(project)?);
         containers.retain(|it| !orphans.iter().any(|name| name == it.service.name()));
     }
-    if project.mode.is_exact() {
+    if project.mode.prints_containers {
         return print_containers(client, &deployed.state.stack, &containers, &args).await;
     }
     containers.retain(|it| !is_one_off(it.service));

@@ -23,7 +23,7 @@ pub async fn run(client: &Client, project: &ProjectArgs, args: &ComposeRmArgs) -
     if !confirm(&names, &volumes, args.force).await? {
         let cancelled =
             Failure::failed("cancelled; nothing was changed").hint("to skip the confirmation, add --force");
-        return if project.mode.is_exact() { Ok(()) } else { Err(cancelled) };
+        return if project.mode.has_compose_exit_codes { Ok(()) } else { Err(cancelled) };
     }
     let wait = WaitArgs { detach: false, quiet: true, timeout: args.timeout };
     if args.stop {

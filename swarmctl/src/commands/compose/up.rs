@@ -20,7 +20,7 @@ use crate::services::stop_timeout;
 
 pub async fn run(client: &Client, args: UpArgs) -> Result<ExitCode> {
     let UpArgs { mut services, mut deploy, foreground, .. } = args;
-    let is_exact = deploy.stack_args.project.mode.is_exact();
+    let mode = deploy.stack_args.project.mode;
     let awaited = foreground.exit_code_from.iter().map(|name| ("--exit-code-from", name.clone()));
     deploy.stack_args.up = UpOptions {
         no_deps: args.no_deps,
@@ -28,7 +28,7 @@ pub async fn run(client: &Client, args: UpArgs) -> Result<ExitCode> {
         no_recreate: args.no_recreate,
         recreates_dependencies: args.always_recreate_deps,
         renews_anonymous_volumes: args.renew_anon_volumes,
-        expects_exits: foreground.aborts() && !is_exact,
+        expects_exits: foreground.aborts() && !mode.starts_containers,
         transient: if foreground.aborts() && !args.no_start {
             TransientServices::All
         } else {
@@ -46,11 +46,11 @@ pub async fn run(client: &Client, args: UpArgs) -> Result<ExitCode> {
     deploy.stack_args.force_recreate |= args.renew_anon_volumes;
     if args.dry_run {
         let code = plan::plan(client, &deploy.stack_args, &services, &Format::Table).await?;
-        return Ok(if is_exact { ExitCode::SUCCESS } else { code });
+        return Ok(if mode.has_compose_exit_codes { ExitCode::SUCCESS } else { code });
     }
     let is_detached = deploy.wait.detach || deploy.wait_anyway || args.no_start || args.is_scale;
-    let attaches = foreground.is_requested() && !args.no_start || is_exact && !is_detached;
-    if is_exact && !attaches {
+    let attaches = foreground.is_requested() && !args.no_start || mode.attaches && !is_detached;
+    if mode.prints_containers && !attaches {
         crate::stdio::print_results_to_stderr();
     }
     if args.renew_anon_volumes && !older_clusters::supports_intent(client).await? {
@@ -59,7 +59,7 @@ pub async fn run(client: &Client, args: UpArgs) -> Result<ExitCode> {
             services.extend(Vec::from_iter(removed.into_iter().filter(|name| !services.contains(name))));
         }
     }
-    if is_exact {
+    if mode.keeps_orphans {
         let project = &deploy.stack_args.project;
         handle_orphans(client, project, deploy.stack_args.remove_orphans, !services.is_empty()).await?;
     }
@@ -67,7 +67,7 @@ pub async fn run(client: &Client, args: UpArgs) -> Result<ExitCode> {
         return foreground::up(client, deploy, &services, &foreground).await;
     }
     // In exact mode, `-d` only keeps the logs from being shown.
-    deploy.wait.detach &= !deploy.wait_anyway && !is_exact;
+    deploy.wait.detach &= !deploy.wait_anyway && !mode.attaches;
     let settled = args.settle.map_or(FollowUntil::SETTLED, FollowUntil::Settled);
     let until = if args.monitor { FollowUntil::MonitoringDone } else { settled };
     apply::deploy(client, &deploy, &services, until, ExitedServicePolicy::Rerun).await?;

@@ -11,6 +11,7 @@ use crate::cli::{DeployArgs, ForegroundArgs, LogDisplayArgs};
 use crate::client::Client;
 use crate::commands::compose::logs::is_detached;
 use crate::commands::logs::{self, LogFollower};
+use crate::compose_mode::ComposeMode;
 use crate::containers::{ProjectState, is_one_off};
 use crate::deploy::project;
 use crate::failure::Result;
@@ -29,7 +30,7 @@ pub struct Output<'a> {
     attached: BTreeSet<String>,
     /// `since` is the start of the command. It applies to the tasks that were already running.
     lines: LogDisplayArgs,
-    pub is_exact: bool,
+    pub mode: ComposeMode,
     pub follower: LogFollower<'a>,
 }
 
@@ -42,13 +43,13 @@ impl<'a> Output<'a> {
         names: &[String],
         since: u64,
     ) -> Result<Self> {
-        let is_exact = args.stack_args.project.mode.is_exact();
+        let mode = args.stack_args.project.mode;
         let mut files = project::open_selected(&args.stack_args.project, names)?;
         if args.stack_args.up.no_deps {
             files.skip_dependencies(names);
         }
         let is_shown = |name: &String| match &options.attach[..] {
-            [] if !is_exact => true,
+            [] if !mode.prints_containers => true,
             [] => {
                 !is_detached(&files, name)
                     && (names.is_empty() || names.contains(name) || options.attach_dependencies)
@@ -65,8 +66,9 @@ impl<'a> Output<'a> {
             timestamps: options.timestamps,
             ..LogDisplayArgs::default()
         };
-        let follower = if is_exact { LogFollower::separate(client) } else { LogFollower::merged(client) };
-        Ok(Self { client, stack, attached, lines, is_exact, follower })
+        let follower =
+            if mode.prints_containers { LogFollower::separate(client) } else { LogFollower::merged(client) };
+        Ok(Self { client, stack, attached, lines, mode, follower })
     }
 
     fn is_attached(&self, service: &str) -> bool {
@@ -77,11 +79,11 @@ impl<'a> Output<'a> {
     pub fn follow_new_tasks(&mut self, run: &ForegroundRun, state: &ProjectState) {
         let mut containers = state.containers();
         containers.retain(|it| !is_one_off(it.service) && self.is_attached(it.service_name()));
-        if self.is_exact {
+        if self.mode.prints_containers {
             self.lines.prefixes = logs::container_prefixes(state, &containers);
         }
         for container in &containers {
-            let is_shown = |task: &&v1::Task| match self.is_exact {
+            let is_shown = |task: &&v1::Task| match self.mode.prints_containers {
                 true => self.lines.prefixes.contains_key(&task.id),
                 false => task.has_container() || task.has_ended(),
             };
@@ -92,7 +94,7 @@ impl<'a> Output<'a> {
                     continue;
                 }
                 let since = self.lines.since.clone().filter(|_| run.earlier_tasks.contains_key(&task.id));
-                let name = self.is_exact.then(|| container.short_name());
+                let name = self.mode.prints_containers.then(|| container.short_name());
                 let report = report_exit(self.client, task.id.clone(), name);
                 self.follower.follow(&task.id, &LogDisplayArgs { since, ..self.lines.clone() }, report);
             }
