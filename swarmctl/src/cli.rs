@@ -2,26 +2,38 @@
 
 mod aliases;
 mod build;
+#[cfg(test)]
+mod cli_reference_tests;
 mod cluster;
 mod cluster_backup;
 mod compose;
+pub mod compose_mode;
 mod compose_reports;
 mod compose_run;
 mod compose_syntax;
 mod compose_timeouts;
 mod compose_watch;
 mod container;
+pub mod detach_keys;
 mod docker;
+pub mod docker_hints;
 mod events;
 mod exec;
 mod file;
+pub mod flags;
 mod help;
 mod image;
+#[cfg(test)]
+mod interface_tests;
 pub mod invocation;
 mod late_host;
+pub mod load_policy;
+#[cfg(test)]
+mod manual_tests;
 mod network;
 mod node;
 mod oidc;
+pub mod parse;
 mod preview;
 mod project_files;
 mod provision;
@@ -30,6 +42,7 @@ mod registry;
 mod resume_timeout;
 mod route;
 mod route_group;
+pub mod routes;
 mod run;
 mod service;
 mod stack;
@@ -43,10 +56,9 @@ use std::ffi::OsString;
 
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use crate::compose_mode::ComposeMode;
-use crate::output::Format;
-use crate::parse;
-use crate::selection_variables::{CONTEXT_ENV_VAR, HOST_ENV_VAR};
+use crate::cli::compose_mode::ComposeMode;
+use crate::connection::selection_variables::{CONTEXT_ENV_VAR, HOST_ENV_VAR};
+use crate::display::output::Format;
 
 pub use build::{BuildArgs, BuildSecret, BuildSsh, ProgressFormat, SecretSource};
 pub use cluster::{

@@ -54,19 +54,19 @@ use std::process::ExitCode;
 use clap::CommandFactory;
 use swarm_proto::v1;
 
-use crate::certificate_renewal::Renewal;
 use crate::cli::{
     Cli, ClusterCommand, Command, ComposeCommand, ContainerCommand, ImageCommand, KillArgs, ListArgs,
     ProjectArgs, RestartArgs, RouteGroup, StackCommand, StopArgs, SystemCommand, TopArgs,
 };
-use crate::client::Client;
-use crate::context::{LOCAL_SOCKET, RemoteContext, SelectedCluster, Target, resolve_target};
+use crate::connection::certificate_renewal::Renewal;
+use crate::connection::client::Client;
+use crate::connection::context::{LOCAL_SOCKET, RemoteContext, SelectedCluster, Target, resolve_target};
+use crate::connection::ssh::tunnel;
 use crate::deploy::refresh;
+use crate::display::output::{Format, Row, print};
 use crate::failure::{Failure, Result};
 use crate::image_build::dry_run;
-use crate::output::{Format, Row, print};
 use crate::services::stop_timeout;
-use crate::ssh::tunnel;
 
 /// Runs a canonical command. An error holds the message for the operator and the exit code.
 pub async fn run(cli: Cli) -> Result<ExitCode> {
@@ -129,7 +129,7 @@ async fn run_connected(mut cli: Cli, target: Target) -> Result<ExitCode> {
         && let Some(until @ None) = command.wait_until_mut()
         && cli.host.is_none()
     {
-        *until = crate::context::wait_until(cli.context.as_deref())?;
+        *until = crate::connection::context::wait_until(cli.context.as_deref())?;
     }
     let client = Client::connect_with(&target, cli.command.resume_timeout()).await?;
     let remote = match &target {

@@ -13,8 +13,8 @@ use swarm_proto::v1;
 use v1::update_status::State as UpdateState;
 
 use crate::cli::ContainerStatus;
-use crate::client::Client;
-use crate::client::watch::Watch;
+use crate::connection::client::Client;
+use crate::connection::client::watch::Watch;
 use crate::failure::{Failure, FailureCode, Result};
 
 pub const SERVICE_LABEL: &str = "com.docker.compose.service";

@@ -32,7 +32,7 @@ mod traefik;
 mod up_options;
 
 use crate::cli::ProjectArgs;
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::failure::Result;
 
 /// Returns `name`, or without it the name of the Compose project that `here` selects. With `--preview`, returns the

@@ -30,9 +30,9 @@ use swarm_proto::v1::to_task::{InputEnd, Message as TaskRequest};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::cli::{BuildArgs, BuildSecret, SecretSource};
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::task_stream::{TaskSender, disconnected_error, new_request_stream, send_to_task};
 use crate::failure::{Failure, Result};
-use crate::task_stream::{TaskSender, disconnected_error, new_request_stream, send_to_task};
 use context::BuildContext;
 use progress::BuildDisplay;
 

@@ -6,58 +6,25 @@
 #[macro_use]
 mod stdio;
 
-mod atomic_file;
-mod certificate_renewal;
 mod cli;
-mod client;
 mod commands;
-mod compose_mode;
-mod config_directory;
+mod connection;
 mod containers;
-mod context;
 mod deploy;
-mod detach_keys;
-mod docker_hints;
-mod docker_login;
+mod display;
 mod failure;
-mod flags;
 mod image_build;
-mod interrupt;
-mod load_policy;
-mod local_node;
-mod oidc;
-mod older_managers;
-mod output;
-mod parse;
 mod progress;
-mod prompt;
-mod published_ports;
-mod registry_auth;
-mod route_auth;
-mod route_urls;
-mod routes;
-mod selection_variables;
 mod services;
-mod ssh;
-mod task_stream;
-mod token_login;
-mod wait_until;
-
-#[cfg(test)]
-mod cli_reference_tests;
-#[cfg(test)]
-mod interface_tests;
-#[cfg(test)]
-mod manual_tests;
 
 use std::process::ExitCode;
 
 use clap::error::{ContextKind, ContextValue};
 use swarm_model::terminal_text::is_terminal_control;
 
+use cli::compose_mode::ComposeMode;
+use cli::docker_hints::{self, command_hint};
 use cli::invocation::{self, Invocation};
-use compose_mode::ComposeMode;
-use docker_hints::command_hint;
 
 fn main() -> ExitCode {
     let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());

@@ -6,7 +6,10 @@ mod canary;
 mod convergence;
 mod draw;
 mod outages;
+pub mod published_ports;
 mod readiness;
+pub mod route_auth;
+pub mod route_urls;
 mod task_status;
 
 use std::pin::Pin;
@@ -20,10 +23,10 @@ use tokio::time::Interval;
 use tokio_stream::StreamMap;
 
 use crate::cli::WaitArgs;
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::wait_until::WaitUntil;
+use crate::display::interrupt::wait_for_ctrl_c;
 use crate::failure::{Failure, FailureCode, Result};
-use crate::interrupt::wait_for_ctrl_c;
-use crate::wait_until::WaitUntil;
 use convergence::GoalStatus;
 pub use convergence::{Goal, ServiceProgress};
 use draw::ProgressDisplay;

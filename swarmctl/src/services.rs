@@ -9,13 +9,15 @@ use swarm_model::{Id, STATE_FORMAT};
 use swarm_proto::v1;
 
 use crate::cli::WaitArgs;
-use crate::client::Client;
+use crate::cli::{load_policy, routes};
+use crate::connection::client::Client;
+use crate::connection::older_managers;
+use crate::connection::wait_until::WaitUntil;
 use crate::failure::{Failure, Result};
+use crate::progress::published_ports;
+use crate::progress::route_auth::require_auth_services;
+use crate::progress::route_urls::RouteUrls;
 use crate::progress::{self, Goal};
-use crate::route_auth::require_auth_services;
-use crate::route_urls::RouteUrls;
-use crate::wait_until::WaitUntil;
-use crate::{load_policy, older_managers, published_ports, routes};
 
 /// The maximum number of attempts at an update that conflicts with concurrent changes to the service.
 const MAX_UPDATE_ATTEMPTS: u32 = 5;

@@ -4,7 +4,7 @@ use super::{
     Command, ComposeArgs, ComposeCommand, ComposeGlobalArgs, ComposeLogsArgs, ContainerCommand, ImageCommand,
     LogsArgs, ProjectArgs, RegistryCommand, ServiceCommand, StackCommand, UpArgs,
 };
-use crate::compose_mode::ComposeMode;
+use crate::cli::compose_mode::ComposeMode;
 
 impl Command {
     /// Returns the command that `self` is an alias of, or `self`.

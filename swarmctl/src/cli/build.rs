@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 
-use crate::parse;
+use crate::cli::parse;
 
 const EXAMPLES: &str = "Examples:
   swarmctl image build -t shop/web:1 .

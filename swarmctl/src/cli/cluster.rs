@@ -10,10 +10,10 @@ use super::{
     AcmeArgs, Availability, CreateClusterArgs, FormatArgs, ListArgs, MaintainArgs, OperatorTokenArgs, Role,
     SetScopeArgs, UpgradeClusterArgs,
 };
-use crate::output::Format;
-use crate::parse;
-use crate::ssh::Destination;
-use crate::wait_until::WaitUntil;
+use crate::cli::parse;
+use crate::connection::ssh::Destination;
+use crate::connection::wait_until::WaitUntil;
+use crate::display::output::Format;
 
 /// What an operator may do; each may what those before it may.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

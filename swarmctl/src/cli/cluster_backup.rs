@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{ArgGroup, Args};
 
 use super::{FormatArgs, S3Args};
-use crate::parse;
+use crate::cli::parse;
 
 const SCHEDULE_FLAGS: [&str; 6] = ["to", "every", "keep", "keep_daily", "keep_weekly", "encrypt_to"];
 

@@ -10,7 +10,7 @@ use super::{
     ExecArgs, FormatArgs, KillArgs, ProjectArgs, ScaleArgs, SecretCommandArgs, ServicesArgs, StopArgs,
     StopTimeout, UpArgs, WaitArgs,
 };
-use crate::parse;
+use crate::cli::parse;
 
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:

@@ -5,8 +5,8 @@ use std::time::Duration;
 use clap::Args;
 
 use super::{Pull, SecretCommandArgs};
-use crate::detach_keys::DetachKeys;
-use crate::parse;
+use crate::cli::detach_keys::DetachKeys;
+use crate::cli::parse;
 
 #[derive(Debug, Args)]
 pub struct ComposeRunArgs {

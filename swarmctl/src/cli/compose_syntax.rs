@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use clap::{Arg, Command};
 
-use crate::compose_mode::ComposeMode;
+use crate::cli::compose_mode::ComposeMode;
 
 /// The top-level commands that are Compose commands.
 const COMPOSE_COMMANDS: [&str; 3] = ["compose", "up", "down"];
@@ -91,7 +91,7 @@ fn find_flag<'a>(command: &'a Command, word: &str) -> Option<&'a Arg> {
 #[cfg(test)]
 mod tests {
     use crate::cli::Cli;
-    use crate::compose_mode::ComposeMode;
+    use crate::cli::compose_mode::ComposeMode;
 
     fn parsed(line: &str, mode: ComposeMode) -> String {
         let words = format!("swarmctl {line}");

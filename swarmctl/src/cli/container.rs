@@ -5,8 +5,8 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 
 use super::{FormatArgs, ListArgs, SystemPruneArgs, WaitArgs};
-use crate::output::Format;
-use crate::parse;
+use crate::cli::parse;
+use crate::display::output::Format;
 
 #[derive(Debug, Subcommand)]
 pub enum ContainerCommand {

@@ -4,7 +4,7 @@ use clap::{Args, ValueEnum};
 use swarm_proto::v1;
 
 use super::FormatArgs;
-use crate::parse;
+use crate::cli::parse;
 
 #[derive(Debug, Args)]
 pub struct EventsArgs {

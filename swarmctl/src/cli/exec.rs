@@ -2,9 +2,9 @@
 
 use clap::Args;
 
-use crate::detach_keys::DetachKeys;
-use crate::output::Format;
-use crate::parse;
+use crate::cli::detach_keys::DetachKeys;
+use crate::cli::parse;
+use crate::display::output::Format;
 
 #[derive(Debug, Args)]
 pub struct ExecArgs {

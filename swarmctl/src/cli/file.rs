@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 
 use super::{ListArgs, WaitArgs};
-use crate::output::Format;
-use crate::parse;
+use crate::cli::parse;
+use crate::display::output::Format;
 
 #[derive(Debug, Subcommand)]
 pub enum FileCommand {

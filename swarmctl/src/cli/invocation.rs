@@ -3,9 +3,9 @@
 use std::ffi::OsString;
 use std::path::Path;
 
-use crate::compose_mode::{COMPOSE_VERSION, ComposeMode, MODE_ENV_VAR};
+use crate::cli::compose_mode::{COMPOSE_VERSION, ComposeMode, MODE_ENV_VAR};
+use crate::connection::selection_variables::{CONTEXT_ENV_VAR, HOST_ENV_VAR};
 use crate::failure::{Failure, Result};
-use crate::selection_variables::{CONTEXT_ENV_VAR, HOST_ENV_VAR};
 
 /// Docker's CLI sets it for a plugin, and passes its own options before the plugin's name.
 const PLUGIN_ENV_VAR: &str = "DOCKER_CLI_PLUGIN_ORIGINAL_CLI_COMMAND";

@@ -3,8 +3,8 @@
 use clap::{Args, Subcommand, ValueEnum};
 
 use super::{FormatArgs, ListArgs, PruneArgs};
-use crate::output::Format;
-use crate::parse;
+use crate::cli::parse;
+use crate::display::output::Format;
 
 #[derive(Debug, Subcommand)]
 pub enum NetworkCommand {

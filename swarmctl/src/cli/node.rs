@@ -3,8 +3,8 @@
 use clap::{Args, Subcommand, ValueEnum};
 
 use super::{AddNodeArgs, ListArgs};
-use crate::output::Format;
-use crate::parse;
+use crate::cli::parse;
+use crate::display::output::Format;
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub enum Role {

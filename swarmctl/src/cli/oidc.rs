@@ -9,8 +9,8 @@ use swarm_model::OidcRule;
 use swarm_proto::v1;
 use swarm_proto::v1::oidc_rule::{Claim, Provider};
 
+use crate::cli::parse;
 use crate::failure::{Failure, Result};
-use crate::parse;
 
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("repository").args(["github_repository_id", "gitlab_project_id"])))]

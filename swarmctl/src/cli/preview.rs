@@ -6,7 +6,7 @@ use clap::Args;
 use swarm_compose::Preview;
 use swarm_model::SleepPolicy;
 
-use crate::parse;
+use crate::cli::parse;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
 pub struct PreviewArgs {

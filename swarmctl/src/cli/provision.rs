@@ -8,8 +8,8 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args, ValueEnum};
 
 use super::Role;
-use crate::parse;
-use crate::ssh::Destination;
+use crate::cli::parse;
+use crate::connection::ssh::Destination;
 
 #[derive(Debug, Args)]
 pub struct InstallArgs {

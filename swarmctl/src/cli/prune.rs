@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 
-use crate::parse;
+use crate::cli::parse;
 
 #[derive(Debug, Args)]
 pub struct SystemPruneArgs {

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use clap::Args;
 
-use crate::detach_keys::DetachKeys;
-use crate::flags::CreateFlags;
-use crate::parse;
+use crate::cli::detach_keys::DetachKeys;
+use crate::cli::flags::CreateFlags;
+use crate::cli::parse;
 
 #[derive(Debug, Args)]
 pub struct RunArgs {

@@ -5,10 +5,10 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 
 use super::ListArgs;
-use crate::flags::{CreateFlags, UpdateFlags};
-use crate::output::Format;
-use crate::parse;
-use crate::wait_until::WaitUntil;
+use crate::cli::flags::{CreateFlags, UpdateFlags};
+use crate::cli::parse;
+use crate::connection::wait_until::WaitUntil;
+use crate::display::output::Format;
 
 #[derive(Debug, Args)]
 pub struct WaitArgs {

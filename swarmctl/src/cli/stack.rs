@@ -6,8 +6,8 @@ use super::preview::parse_preview_name;
 use super::project_files::{ModeParser, ProjectFiles, StatedMode};
 use super::stack_config::{ConfigArgs, EXAMPLE};
 use super::{FormatArgs, ListArgs, LogDisplayArgs, PreviewArgs, S3Args, UpOptions, WaitArgs};
-use crate::compose_mode::ComposeMode;
-use crate::parse;
+use crate::cli::compose_mode::ComposeMode;
+use crate::cli::parse;
 
 const DEPLOY_HELP: &str = "Examples:
   swarmctl stack deploy -c compose.yaml shop

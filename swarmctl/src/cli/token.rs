@@ -8,8 +8,8 @@ use swarm_proto::v1;
 
 use super::oidc::OidcRuleArgs;
 use super::{ListArgs, OperatorRole};
+use crate::cli::parse;
 use crate::failure::{Failure, Result};
-use crate::parse;
 
 #[derive(Debug, Subcommand)]
 pub enum TokenCommand {

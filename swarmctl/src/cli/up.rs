@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 
 use super::{DeployArgs, ProjectArgs, StackSpecArgs, StopTimeout, WaitArgs};
-use crate::parse;
+use crate::cli::parse;
 
 const UP_HELP: &str = "Examples:
   swarmctl up                                       # compose.yaml in this or a parent directory

@@ -6,8 +6,8 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 
 use super::{FormatArgs, ListArgs};
-use crate::output::Format;
-use crate::parse;
+use crate::cli::parse;
+use crate::display::output::Format;
 
 #[derive(Debug, Subcommand)]
 pub enum VolumeCommand {

@@ -4,9 +4,9 @@ use swarm_model::AlertFormat;
 use swarm_proto::convert::WireField;
 use swarm_proto::v1;
 
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::older_managers::require_format;
 use crate::failure::{Failure, Result};
-use crate::older_managers::require_format;
 
 /// The state format that introduced alert formats and test messages.
 const MIN_STATE_FORMAT: u32 = 14;

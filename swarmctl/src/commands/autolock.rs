@@ -3,9 +3,9 @@
 use swarm_compose::key_text;
 use swarm_proto::v1;
 
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::display::prompt::{self, Echo};
 use crate::failure::{Failure, Result};
-use crate::prompt::{self, Echo};
 
 pub async fn set(client: &Client, autolock: bool) -> Result<()> {
     let before = client.clusters().get_unlock_key(v1::GetUnlockKeyRequest {}).await?.into_inner();

@@ -4,9 +4,9 @@ use std::time::{Duration, Instant};
 
 use swarm_proto::v1;
 
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::display::interrupt::wait_for_ctrl_c;
 use crate::failure::{Failure, Result};
-use crate::interrupt::wait_for_ctrl_c;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// After this time, the nodes that have not renewed their certificates are listed with the reason.

@@ -5,9 +5,9 @@ use swarm_proto::v1;
 
 use super::print_objects;
 use crate::cli::CapacityArgs;
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::display::output::{Format, Row, format_memory, print};
 use crate::failure::Result;
-use crate::output::{Format, Row, format_memory, print};
 
 const SERVICE_HEADERS: [&str; 9] =
     ["SERVICE", "MEMORY", "PEAK", "RESERVED", "LIMIT", "CPU", "CPU RESERVED", "CPU LIMIT", "HISTORY"];

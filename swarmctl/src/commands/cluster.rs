@@ -6,9 +6,9 @@ use swarm_proto::v1;
 
 use super::{alerts, autolock, encryption, proxy_settings, recovery};
 use crate::cli::{Availability, ClusterCommand as Command, InitArgs, NodeLossArgs, Privileges, Role};
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::display::output::{Format, Row, format_duration, print, rfc3339};
 use crate::failure::{Failure, FailureCode, Result};
-use crate::output::{Format, Row, format_duration, print, rfc3339};
 
 const LEAVE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 

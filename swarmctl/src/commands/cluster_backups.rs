@@ -6,10 +6,10 @@ use swarm_proto::v1;
 use super::recovery;
 use super::volume::backup::{parse_location, print_backups, schedule_problem};
 use crate::cli::{BackupPlaceArgs, ClusterBackupArgs};
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::older_managers::require_format;
+use crate::display::output::{format_duration, format_size};
 use crate::failure::{Failure, Result};
-use crate::older_managers::require_format;
-use crate::output::{format_duration, format_size};
 
 pub async fn run(client: &Client, args: ClusterBackupArgs) -> Result<()> {
     match &args.file {

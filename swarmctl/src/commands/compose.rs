@@ -18,9 +18,9 @@ mod watch;
 
 use std::process::ExitCode;
 
+use crate::cli::compose_mode::COMPOSE_VERSION;
 use crate::cli::{ComposeArgs, ComposeCommand, ComposeVersionArgs, ProjectArgs};
-use crate::client::Client;
-use crate::compose_mode::COMPOSE_VERSION;
+use crate::connection::client::Client;
 use crate::containers::is_one_off;
 use crate::failure::{Failure, Result};
 use crate::services::control::MixedDataPolicy;

@@ -10,11 +10,11 @@ use swarm_pki::{
 use swarm_proto::v1;
 
 use crate::cli::ContextCommand;
-use crate::client::Client;
-use crate::context::{ContextEntry, ContextStore, LOCAL_CONTEXT, Target, check_name};
+use crate::connection::client::Client;
+use crate::connection::context::{ContextEntry, ContextStore, LOCAL_CONTEXT, Target, check_name};
+use crate::connection::ssh::Destination;
+use crate::display::output::{Format, Row, print, rfc3339};
 use crate::failure::{Failure, Result};
-use crate::output::{Format, Row, print, rfc3339};
-use crate::ssh::Destination;
 
 pub async fn run(selected: Option<&str>, command: ContextCommand) -> Result<()> {
     let files = ContextStore::open()?;

@@ -12,9 +12,9 @@ use swarm_proto::v1::begin_task_stream::What;
 
 use super::exec::await_task;
 use crate::cli::CopyArgs;
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::task_stream::copy::{open_stream, receive_archive, send_archive};
 use crate::failure::{Failure, Result};
-use crate::task_stream::copy::{open_stream, receive_archive, send_archive};
 
 pub async fn run(client: &Client, args: CopyArgs) -> Result<ExitCode> {
     match (split_task_path(&args.source), split_task_path(&args.target)) {

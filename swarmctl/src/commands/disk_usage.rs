@@ -6,9 +6,9 @@ use swarm_proto::v1;
 
 use super::{image, node_usage};
 use crate::cli::DfArgs;
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::display::output::{Format, Row, format_size, print};
 use crate::failure::Result;
-use crate::output::{Format, Row, format_size, print};
 
 pub async fn run(client: &Client, args: &DfArgs) -> Result<()> {
     let format = &args.format.format;

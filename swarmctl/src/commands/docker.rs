@@ -13,10 +13,10 @@ use tokio::process::Command;
 
 use super::run::TerminationSignals;
 use crate::cli::DockerArgs;
-use crate::client::Client;
-use crate::context::SelectedCluster;
+use crate::connection::client::Client;
+use crate::connection::context::SelectedCluster;
+use crate::connection::token_login::SECRET_ENV_VARS;
 use crate::failure::{Failure, Result};
-use crate::token_login::SECRET_ENV_VARS;
 
 const CONTEXT_COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// Marks the Docker contexts that this command may replace.
@@ -67,7 +67,7 @@ async fn run_docker(host: &str, arguments: &[OsString], mut signals: Termination
             }
             // Do not stop docker on Ctrl-C: the terminal signals docker too, which needs this API to forward the
             // signal.
-            code = signals.wait() => if let Some(pid) = pid.filter(|_| i32::from(code) != crate::interrupt::EXIT_INTERRUPTED) {
+            code = signals.wait() => if let Some(pid) = pid.filter(|_| i32::from(code) != crate::display::interrupt::EXIT_INTERRUPTED) {
                 let _ = kill_process(pid, Signal::TERM);
             },
         }

@@ -6,9 +6,9 @@ use swarm_proto::v1::FindingSeverity::{self, Failure as Failed, Fine, Warning};
 use super::node::state_reason;
 use super::volume::{backup, warm_copies};
 use super::{encryption, network, node_conditions};
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::display::output::{Format, Row, print};
 use crate::failure::{Failure, FailureCode, Result};
-use crate::output::{Format, Row, print};
 
 /// Prints one line per finding. Fails if a check failed or the node is unreachable.
 pub async fn run(client: &Client, format: &Format) -> Result<()> {

@@ -7,7 +7,7 @@ use swarm_proto::v1::ClusterEncryption::{Off, On, Starting};
 use swarm_proto::v1::FindingSeverity::{Failure as Failed, Fine, Warning};
 
 use super::doctor::new_finding;
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::failure::{Failure, Result};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -7,10 +7,10 @@ use swarm_proto::v1::subscribe_events_request::Begin;
 use tokio_stream::StreamExt;
 
 use crate::cli::EventsArgs;
-use crate::client::{Client, is_transient};
+use crate::connection::client::{Client, is_transient};
+use crate::display::interrupt::wait_for_ctrl_c;
+use crate::display::output::{ANY_VALUE, Format, Row, filter, print, rfc3339};
 use crate::failure::Result;
-use crate::interrupt::wait_for_ctrl_c;
-use crate::output::{ANY_VALUE, Format, Row, filter, print, rfc3339};
 use crate::progress::TASK_STATES;
 
 /// The number of past events that `--follow` shows without `--since` or `--limit`.

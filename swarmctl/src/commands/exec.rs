@@ -20,12 +20,12 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 use tonic::Streaming;
 
+use crate::cli::detach_keys::DetachKeys;
 use crate::cli::{AttachArgs, ExecArgs};
-use crate::client::Client;
-use crate::detach_keys::DetachKeys;
+use crate::connection::client::Client;
+use crate::connection::older_managers::has_format;
+use crate::connection::task_stream::{TaskSender, disconnected_error, new_request_stream, send_to_task};
 use crate::failure::{Failure, FailureCode, Result};
-use crate::older_managers::has_format;
-use crate::task_stream::{TaskSender, disconnected_error, new_request_stream, send_to_task};
 pub use await_task::{await_replica, await_task};
 use terminal::{RawModeGuard, read_stdin, window_size};
 

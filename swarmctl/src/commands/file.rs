@@ -10,9 +10,9 @@ use swarm_proto::v1;
 
 use super::{for_each_name, print_list, print_objects};
 use crate::cli::{FileCommand, FileUpdateArgs, ListArgs, WaitArgs};
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::display::output::{ANY_VALUE, Row, filter, join_labels, rfc3339, short_id, time_ago};
 use crate::failure::{Failure, Result};
-use crate::output::{ANY_VALUE, Row, filter, join_labels, rfc3339, short_id, time_ago};
 use crate::services;
 
 /// The read limit, above the maximum size of a secret or config. The managers enforce the exact limit.

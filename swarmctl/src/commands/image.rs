@@ -14,11 +14,11 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio_stream::StreamExt;
 
 use super::{for_each_name, print_list};
-use crate::atomic_file::AtomicFile;
 use crate::cli::{ImageCommand, ListArgs};
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::display::atomic_file::AtomicFile;
+use crate::display::output::{ANY_VALUE, Row, filter, format_size, rfc3339, time_ago};
 use crate::failure::{Failure, Result};
-use crate::output::{ANY_VALUE, Row, filter, format_size, rfc3339, time_ago};
 
 const CHUNK_BYTES: usize = 512 << 10;
 
@@ -53,7 +53,7 @@ pub async fn run(client: &Client, command: ImageCommand) -> Result<()> {
 
 async fn load(client: &Client, input: Option<PathBuf>, stack: Option<String>, quiet: bool) -> Result<()> {
     if stack.is_some() {
-        crate::older_managers::require_format(client, 14, "--stack").await?;
+        crate::connection::older_managers::require_format(client, 14, "--stack").await?;
     }
     let (reader, total): (Box<dyn AsyncRead + Send + Unpin>, Option<u64>) = match &input {
         Some(path) => {
@@ -250,7 +250,7 @@ fn image_row(image: &v1::Image, full: bool) -> Row {
     Row::default()
         .column("REPOSITORY", "Repository", repository)
         .column("TAG", "Tag", tag.unwrap_or("<none>"))
-        .column("IMAGE ID", "ID", crate::output::short_id(id, full))
+        .column("IMAGE ID", "ID", crate::display::output::short_id(id, full))
         .column("CREATED", "CreatedSince", time_ago(created))
         .column("SIZE", "Size", format_size(image.total_bytes))
         .field("Name", name)

@@ -6,7 +6,7 @@ use swarm_docker::inspect;
 
 use super::{image, network, node, print_objects, short_names, task, volume};
 use crate::cli::{InspectArgs, ObjectKind};
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::failure::{Failure, FailureCode, Result};
 use crate::services;
 

@@ -17,11 +17,11 @@ use tokio::time::Instant;
 
 use super::time_flag;
 use crate::cli::{LogDisplayArgs, LogSource, LogsArgs};
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::containers::{Container, ProjectState};
+use crate::display::interrupt::wait_for_ctrl_c;
+use crate::display::output::{rfc3339, short_id};
 use crate::failure::{Failure, Result};
-use crate::interrupt::wait_for_ctrl_c;
-use crate::output::{rfc3339, short_id};
 pub use follower::LogFollower;
 use sorter::{Sorter, TailScope};
 pub use target::LogTarget;

@@ -13,9 +13,9 @@ use tonic::Code;
 use super::recovery::confirm;
 use super::{for_each_name, print_objects};
 use crate::cli::{CreateNetworkArgs, ListArgs, NetworkCommand, NetworkOption, PruneArgs};
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::display::output::{ANY_VALUE, Row, filter, print, rfc3339, short_id, time_ago};
 use crate::failure::{Failure, Result};
-use crate::output::{ANY_VALUE, Row, filter, print, rfc3339, short_id, time_ago};
 pub use connections::connections;
 
 /// How long `network rm` waits for the tasks of removed or disconnected services to stop.

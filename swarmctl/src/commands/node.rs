@@ -13,12 +13,12 @@ use super::task;
 use super::volume::drain;
 use super::{node_drain, print_objects};
 use crate::cli::{Availability, ListArgs, NodeChange, NodeCommand, Role};
-use crate::client::Client;
-use crate::failure::{Failure, Result};
-use crate::output::{
+use crate::connection::client::Client;
+use crate::display::output::{
     ANY_VALUE, Format, Row, filter, format_cpus, format_memory, join_labels, print, rfc3339, short_id,
     time_ago,
 };
+use crate::failure::{Failure, Result};
 
 /// The timeout of a promotion or demotion: the node gets a new certificate, and joins or leaves Raft.
 const ROLE_CHANGE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -8,10 +8,10 @@ use swarm_proto::v1;
 use super::doctor::hostname;
 use super::volume::drain;
 use super::{node, recovery};
+use crate::cli::flags::Mode;
 use crate::cli::{Availability, DrainArgs, NodeChange};
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::failure::Result;
-use crate::flags::Mode;
 
 const MAX_LISTED_NAMES: usize = 10;
 /// While `cluster maintain` has drained a node, this label holds the availability to restore.

@@ -5,9 +5,9 @@ use swarm_proto::v1;
 use swarm_proto::v1::file_system_usage::Kind;
 
 use super::doctor::hostname;
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::display::output::{Format, Row, format_memory, format_size, print};
 use crate::failure::Result;
-use crate::output::{Format, Row, format_memory, format_size, print};
 
 /// Each kind with its column header, and its fields for the text and for the number of bytes.
 const PART_COLUMNS: [(Kind, &str, &str, &str); Kind::ALL.len()] = [

@@ -5,10 +5,10 @@ use swarm_proto::v1;
 
 use super::print_list;
 use crate::cli::{ListArgs, OperatorCommand, OperatorRole, OperatorTokenArgs, SetScopeArgs};
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::older_managers::require_format;
+use crate::display::output::{ANY_VALUE, Row, filter, rfc3339, short_id};
 use crate::failure::{Failure, Result};
-use crate::older_managers::require_format;
-use crate::output::{ANY_VALUE, Row, filter, rfc3339, short_id};
 
 pub async fn create_token(client: &Client, args: OperatorTokenArgs) -> Result<()> {
     let OperatorTokenArgs { role, name, scope, ttl, quiet } = args;

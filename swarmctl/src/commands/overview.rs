@@ -16,10 +16,10 @@ use tokio_stream::StreamExt;
 use super::print_objects;
 use super::volume::backup;
 use crate::cli::{ExplainArgs, StatusArgs};
-use crate::client::{Client, is_transient};
+use crate::connection::client::{Client, is_transient};
+use crate::display::interrupt::wait_for_ctrl_c;
+use crate::display::output::Format;
 use crate::failure::{Failure, FailureCode, Result};
-use crate::interrupt::wait_for_ctrl_c;
-use crate::output::Format;
 use status_text::Page;
 
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J\x1b[3J";

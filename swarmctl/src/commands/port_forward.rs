@@ -18,10 +18,10 @@ use tonic::Streaming;
 
 use super::exec::await_replica;
 use crate::cli::PortForwardArgs;
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::task_stream::{TaskSender, new_request_stream, send_to_task};
 use crate::failure::{Failure, Result};
 use crate::services;
-use crate::task_stream::{TaskSender, new_request_stream, send_to_task};
 
 /// The most forwarded connections: half of a node's stream limit, so that `exec` still works. Others wait.
 const MAX_CONNECTIONS: usize = 64;

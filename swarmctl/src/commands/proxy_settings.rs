@@ -5,10 +5,10 @@ use swarm_proto::v1;
 use swarm_proto::v1::set_proxy_request::{List, Ports};
 
 use crate::cli::{AcmeArgs, ProxyArgs};
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::older_managers::require_format;
 use crate::failure::Result;
-use crate::older_managers::require_format;
-use crate::route_urls::ProxyNodes;
+use crate::progress::route_urls::ProxyNodes;
 
 fn list(mut items: Vec<String>) -> List {
     items.retain(|item| !item.trim().is_empty());

@@ -11,9 +11,9 @@ use swarm_proto::v1;
 use super::recovery::confirm;
 use super::time_flag;
 use crate::cli::{BuilderCommand, SystemPruneArgs};
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::display::output::format_size;
 use crate::failure::{Failure, Result};
-use crate::output::format_size;
 
 pub async fn images(client: &Client, filter: &[(String, String)], force: bool) -> Result<()> {
     let cutoff = Cutoff::parse(filter)?;

@@ -17,11 +17,11 @@ use swarm_proto::v1;
 use tokio_stream::StreamExt;
 
 use self::source::ClusterBackup;
-use crate::atomic_file::AtomicFile;
 use crate::cli::BackupAccessArgs;
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::display::atomic_file::AtomicFile;
+use crate::display::output::{format_size, rfc3339};
 use crate::failure::{Failure, Result};
-use crate::output::{format_size, rfc3339};
 
 const MAX_SHOWN_MANAGERS: usize = 15;
 

@@ -8,11 +8,11 @@ use swarm_proto::v1::update_registry_request::{Credentials, Mirrors};
 
 use super::print_list;
 use crate::cli::{ListArgs, LoginArgs, RegistryArgs, RegistryCommand};
-use crate::client::Client;
-use crate::docker_login;
+use crate::connection::client::Client;
+use crate::connection::docker_login;
+use crate::display::output::{ANY_VALUE, Row, filter, relative_time, rfc3339, time_ago};
+use crate::display::prompt::{self, Echo};
 use crate::failure::{Failure, Result};
-use crate::output::{ANY_VALUE, Row, filter, relative_time, rfc3339, time_ago};
-use crate::prompt::{self, Echo};
 
 /// The maximum size of a password or certificate bundle that the managers store.
 const MAX_CREDENTIAL_BYTES: usize = 500 << 10;

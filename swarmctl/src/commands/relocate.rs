@@ -9,7 +9,7 @@ use super::recovery::confirm;
 use super::volume::restore_lost::is_lost;
 use super::volume::warm_copies;
 use crate::cli::{RelocateArgs, WaitArgs};
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::failure::{Failure, Result};
 use crate::progress::{self, Goal};
 

@@ -8,11 +8,11 @@ use swarm_model::{ProxyOptions, Route};
 use swarm_proto::v1;
 
 use crate::cli::{AcmeArgs, ListArgs, RouteCommand};
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::older_managers::{require_format, require_format_13};
+use crate::display::output::{ANY_VALUE, Format, Row, filter, print, relative_time, rfc3339};
 use crate::failure::{Failure, Result};
-use crate::older_managers::{require_format, require_format_13};
-use crate::output::{ANY_VALUE, Format, Row, filter, print, relative_time, rfc3339};
-use crate::route_urls::ProxyNodes;
+use crate::progress::route_urls::ProxyNodes;
 
 const HEADERS: [&str; 8] = ["URL", "SERVICE", "PORT", "TASKS", "CERTIFICATE", "ISSUER", "EXPIRES", "RULES"];
 const CERTIFICATE_STATES: &[&str] = &["valid", "pending", "failed", "expired", "none"];
@@ -138,7 +138,7 @@ fn route_row(listed: &v1::ListedRoute, proxy: &ProxyOptions, now_micros: u64) ->
         .column("CERTIFICATE", "Certificate", certificate_state(listed.certificate.as_ref(), now_micros))
         .column("ISSUER", "Issuer", certificate.issuer)
         .column("EXPIRES", "Expires", relative_time(certificate.valid_until))
-        .column("RULES", "Rules", crate::routes::summarize_rules(&route))
+        .column("RULES", "Rules", crate::cli::routes::summarize_rules(&route))
         .field("Redirect", route.rules.redirect.clone().unwrap_or_default())
         .field("StandbyFor", listed.standby_for.clone())
         .field("AuthFailure", listed.auth_failure.clone())

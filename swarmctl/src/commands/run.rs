@@ -14,9 +14,9 @@ use tokio_stream::StreamExt;
 
 use super::exec::{self, SessionOutcome};
 use crate::cli::RunArgs;
-use crate::client::Client;
-use crate::compose_mode::ComposeMode;
-use crate::detach_keys::DetachKeys;
+use crate::cli::compose_mode::ComposeMode;
+use crate::cli::detach_keys::DetachKeys;
+use crate::connection::client::Client;
 use crate::failure::{Failure, FailureCode, Result};
 use crate::progress::task_reason;
 use crate::services;

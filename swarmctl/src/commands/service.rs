@@ -10,17 +10,19 @@ use swarm_proto::v1;
 
 use super::task::{Naming, print_named_tasks};
 use super::{for_each_name, logs, print_list, print_objects, relocate};
+use crate::cli::flags::{self, CreateFlags, Mode, UpdateFlags};
+use crate::cli::load_policy;
 use crate::cli::{ListArgs, ServiceCommand, WaitArgs};
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::wait_until::WaitUntil;
+use crate::connection::{older_managers, registry_auth};
+use crate::display::output::{ANY_VALUE, Row, filter, short_id};
 use crate::failure::{Failure, FailureCode, Result};
-use crate::flags::{self, CreateFlags, Mode, UpdateFlags};
-use crate::output::{ANY_VALUE, Row, filter, short_id};
 use crate::progress::Goal;
+use crate::progress::published_ports;
 use crate::services::{
     create, edit_spec, edit_spec_with_mode, follow_progress, follow_until, get, is_updating, wake,
 };
-use crate::wait_until::WaitUntil;
-use crate::{load_policy, older_managers, published_ports, registry_auth};
 
 pub async fn run(client: &Client, command: ServiceCommand) -> Result<()> {
     match command {

@@ -14,7 +14,7 @@ use crate::cli::{
     Command, ContainerCommand, ImageCommand, NodeCommand, ProjectArgs, RouteCommand, RouteGroup,
     ServiceCommand, StackCommand, TaskCommand, VolumeCommand,
 };
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::deploy;
 use crate::failure::Result;
 
@@ -102,7 +102,7 @@ async fn expand_arguments(client: &Client, arguments: Vec<NameArgument<'_>>, upd
                 Ok(spec) if spec.name == service => continue 'arguments,
                 // Leave the names unchanged if no manager responds. The command that follows retries or reports the
                 // error.
-                Err(status) if crate::client::is_transient(&status) => return,
+                Err(status) if crate::connection::client::is_transient(&status) => return,
                 _ => {}
             }
         }

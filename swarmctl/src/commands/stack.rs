@@ -12,12 +12,12 @@ use swarm_proto::v1;
 
 use super::{for_each_name, logs, print_list, service};
 use crate::cli::{ListArgs, ProjectArgs, ServiceCommand, StackCommand};
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::deploy::apply::{self, ExitedServicePolicy};
 use crate::deploy::progress::FollowUntil;
 use crate::deploy::resolve_name;
+use crate::display::output::{ANY_VALUE, Row, filter, relative_time, rfc3339, time_ago};
 use crate::failure::Result;
-use crate::output::{ANY_VALUE, Row, filter, relative_time, rfc3339, time_ago};
 
 pub async fn run(client: &Client, command: StackCommand) -> Result<ExitCode> {
     match command {

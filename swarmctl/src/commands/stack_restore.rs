@@ -16,14 +16,14 @@ use super::time_flag;
 use super::volume::backup;
 use super::volume::hold::Hold;
 use crate::cli::StackRestoreArgs;
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::task_stream::copy;
+use crate::connection::task_stream::undo::CONTINUED_ID;
 use crate::failure::{Failure, FailureCode, Result};
-use crate::task_stream::copy;
-use crate::task_stream::undo::CONTINUED_ID;
 use volumes::{Inventory, VolumePair};
 
 pub async fn run(client: &Client, args: &StackRestoreArgs) -> Result<()> {
-    crate::older_managers::require_format(client, 14, "stack restore").await?;
+    crate::connection::older_managers::require_format(client, 14, "stack restore").await?;
     let (target, source) = (&args.name, args.of.as_ref().unwrap_or(&args.name));
     let services = client.list_services().await?;
     let inventory = Inventory {
@@ -212,7 +212,8 @@ async fn check_host_paths(
     volumes: &[v1::Volume],
     allow_partial: bool,
 ) -> Result<Vec<Step>> {
-    if steps.is_empty() || !crate::older_managers::has_format(client, swarm_model::TrashTerms::FORMAT).await?
+    if steps.is_empty()
+        || !crate::connection::older_managers::has_format(client, swarm_model::TrashTerms::FORMAT).await?
     {
         return Ok(steps);
     }

@@ -10,11 +10,11 @@ use swarm_proto::v1::begin_task_stream::What;
 
 use super::{print_list, print_objects};
 use crate::cli::{ListArgs, PsArgs, TaskCommand};
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::task_stream::send_request;
+use crate::display::output::{ANY_VALUE, Row, filter, rfc3339, short_id, time_ago};
 use crate::failure::Result;
-use crate::output::{ANY_VALUE, Row, filter, rfc3339, short_id, time_ago};
 use crate::progress::{TASK_STATES, task_state};
-use crate::task_stream::send_request;
 
 pub async fn run(client: &Client, command: TaskCommand) -> Result<()> {
     match command {
@@ -161,7 +161,7 @@ fn task_row(task: &v1::Task, is_history: bool, no_trunc: bool, naming: Naming) -
 
 fn host_ports(task: &v1::Task) -> String {
     let host = task.ports.iter().filter(|port| port.mode() == v1::port_spec::Mode::Host);
-    crate::published_ports::list(host)
+    crate::progress::published_ports::list(host)
 }
 
 fn capitalize(text: &str) -> String {

@@ -4,8 +4,8 @@ use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, Zoned};
 
+use crate::cli::parse;
 use crate::failure::{Failure, Result};
-use crate::parse;
 
 /// Parses a duration, date, time or Unix timestamp into microseconds since the epoch. Earlier times become 0.
 pub fn parse_micros(flag: &str, text: &str) -> Result<u64> {

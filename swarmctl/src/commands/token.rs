@@ -10,13 +10,13 @@ use super::operator::{
     account_row, print_accounts, print_grants, role_name, scope_text, set_scope, wire_role, with_scope,
 };
 use crate::cli::{CreateTokenArgs, ListArgs, TokenCommand};
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::oidc::{AUDIENCE_ENV_VAR, OIDC_ENV_VAR};
+use crate::connection::older_managers::require_format;
+use crate::connection::selection_variables::HOST_ENV_VAR;
+use crate::connection::token_login::TOKEN_ENV_VAR;
+use crate::display::output::{rfc3339, short_id};
 use crate::failure::{Failure, Result};
-use crate::oidc::{AUDIENCE_ENV_VAR, OIDC_ENV_VAR};
-use crate::older_managers::require_format;
-use crate::output::{rfc3339, short_id};
-use crate::selection_variables::HOST_ENV_VAR;
-use crate::token_login::TOKEN_ENV_VAR;
 
 const DEFAULT_LIFE: Duration = Duration::from_secs(90 * 24 * 60 * 60);
 

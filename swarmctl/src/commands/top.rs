@@ -24,8 +24,8 @@ use jiff::tz::TimeZone;
 use swarm_proto::v1;
 use tokio::time::Instant;
 
-use crate::client::Client;
-use crate::context::SelectedCluster;
+use crate::connection::client::Client;
+use crate::connection::context::SelectedCluster;
 use crate::failure::{FailureCode, Result};
 use feeds::Feeds;
 use keys::KeyEffect;

@@ -6,10 +6,10 @@ use clap::Parser;
 use swarm_ui::{DashboardConfig, DashboardServer};
 
 use crate::cli::{Cli, Command, ComposeCommand, ImageCommand, ServiceCommand, StackCommand, UiArgs};
-use crate::client::Client;
-use crate::context::SelectedCluster;
+use crate::connection::client::Client;
+use crate::connection::context::SelectedCluster;
+use crate::display::interrupt::wait_for_ctrl_c;
 use crate::failure::{Failure, Result};
-use crate::interrupt::wait_for_ctrl_c;
 
 /// Serves the dashboard until Ctrl-C.
 pub async fn run(client: &Client, cluster: &SelectedCluster, args: &UiArgs) -> Result<()> {
@@ -47,7 +47,7 @@ fn open_browser(address: &str) -> bool {
         is_mac || ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some());
     let mut browser = tokio::process::Command::new(if is_mac { "open" } else { "xdg-open" });
     browser.arg(address).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    for variable in crate::token_login::SECRET_ENV_VARS {
+    for variable in crate::connection::token_login::SECRET_ENV_VARS {
         browser.env_remove(variable);
     }
     has_desktop && browser.spawn().is_ok()

@@ -2,10 +2,10 @@
 
 use swarm_proto::v1;
 
-use crate::client::Client;
-use crate::context::Target;
+use crate::connection::client::Client;
+use crate::connection::context::Target;
+use crate::display::output::{Format, Row, print};
 use crate::failure::Result;
-use crate::output::{Format, Row, print};
 
 /// Prints the versions of `swarmctl` and `swarmd`. An unreachable node is shown in the table and is not an error.
 pub async fn show(target: Result<Target>, format: &Format) -> Result<()> {

@@ -20,10 +20,10 @@ use tonic::Code;
 
 use super::{cp, for_each_name, print_list, print_objects};
 use crate::cli::{ListArgs, VolumeCommand};
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::task_stream::copy;
+use crate::display::output::{ANY_VALUE, Row, filter, format_size, rfc3339, time_ago};
 use crate::failure::Result;
-use crate::output::{ANY_VALUE, Row, filter, format_size, rfc3339, time_ago};
-use crate::task_stream::copy;
 
 pub async fn run(client: &Client, command: VolumeCommand) -> Result<()> {
     match command {
@@ -83,7 +83,7 @@ pub async fn run(client: &Client, command: VolumeCommand) -> Result<()> {
                 name,
                 node,
                 replace: force,
-                undo: crate::task_stream::undo::undo_options(purge),
+                undo: crate::connection::task_stream::undo::undo_options(purge),
                 ..Default::default()
             };
             copy::import(client, request, move |mut out| std::io::copy(&mut archive, &mut out).map(drop))

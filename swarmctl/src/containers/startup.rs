@@ -9,10 +9,10 @@ use v1::dependency::Condition;
 use v1::update_status::State as UpdateState;
 
 use super::{Container, ProjectState, is_outdated, is_up};
+use crate::cli::flags::Mode;
 use crate::cli::{ContainerStatus, WaitArgs};
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::failure::{Failure, Result};
-use crate::flags::Mode;
 use crate::services::{self, reruns, restart};
 
 /// Compose checks the health of containers this long after their start, so an immediate exit fails `up --wait`.

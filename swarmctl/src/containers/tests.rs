@@ -44,7 +44,7 @@ fn project(condition: Condition, db: &str, web: &str) -> ProjectState {
         spec: Some(v1::ServiceSpec {
             name: format!("shop_{name}"),
             labels: [(swarm_model::Stack::LABEL.to_owned(), "shop".to_owned())].into(),
-            mode: Some(crate::flags::Mode::Replicated.to_proto()),
+            mode: Some(crate::cli::flags::Mode::Replicated.to_proto()),
             depends_on,
             ..Default::default()
         }),

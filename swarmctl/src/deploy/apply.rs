@@ -14,7 +14,7 @@ use super::seed_volumes::edits::{confirm_deliveries, copy_edits};
 use super::summary::print_summary;
 use super::{colocated_members, intent, older_clusters, preview, seed_volumes, up_options};
 use crate::cli::{DeployArgs, WaitArgs};
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::containers::startup::{self, StartGoal, Startup};
 use crate::failure::{Failure, FailureCode, Result};
 use crate::services::reruns::await_reruns;
@@ -72,7 +72,7 @@ async fn copy_data(
     prepared: &mut PreparedDeployment,
 ) -> Result<Option<Failure>> {
     let (spec, quiet) = (prepared.request.spec.clone().unwrap_or_default(), args.wait.quiet);
-    crate::published_ports::warn_of_unknown_addresses(client, &spec.services).await;
+    crate::progress::published_ports::warn_of_unknown_addresses(client, &spec.services).await;
     seed_volumes::refill::hold_users(client, &prepared.volume_seeds, &mut prepared.holds).await?;
     seed_volumes::fill_volumes(client, &spec, std::mem::take(&mut prepared.volume_seeds), quiet).await?;
     let has_edits = prepared.edits.iter().any(|it| it.summary().is_some());

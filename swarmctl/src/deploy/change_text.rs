@@ -8,7 +8,7 @@ use swarm_model::FieldValue;
 use swarm_proto::v1;
 use swarm_proto::v1::change::Act;
 
-use crate::output::{Format, Row, print};
+use crate::display::output::{Format, Row, print};
 
 const MAX_SHOWN_FIELDS: usize = 3;
 /// The maximum number of characters shown of a value. `--format json` shows the whole value.

@@ -6,7 +6,7 @@ use swarm_model::SystemFields;
 use swarm_proto::v1;
 
 use super::seed_volumes::{Volumes, list_volumes};
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::failure::Result;
 
 /// Services with the same image and node, each with its writable volumes.

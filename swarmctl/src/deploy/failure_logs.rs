@@ -8,7 +8,7 @@ use swarm_model::terminal_text;
 use swarm_proto::{legacy, v1};
 
 use crate::cli::WaitArgs;
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::progress::ProgressWatcher;
 
 const MAX_LINES: usize = 10;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use swarm_proto::v1;
 
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::failure::{Failure, Result};
 
 const TIMEOUT: Duration = Duration::from_secs(60);

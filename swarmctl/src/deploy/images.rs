@@ -14,7 +14,7 @@ use tempfile::NamedTempFile;
 
 use super::preview;
 use crate::cli::{BuildArgs, BuildSecret, BuildSsh, ProgressFormat, SecretSource, StackSpecArgs};
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::failure::{Failure, Result};
 use crate::image_build::{base_images, build_all, pin_base, read_context};
 

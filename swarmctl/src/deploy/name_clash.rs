@@ -10,8 +10,8 @@ use swarm_compose::Project;
 use swarm_model::{Stack, SystemFields};
 use swarm_proto::v1;
 
-use crate::client::Client;
-use crate::config_directory::host_names;
+use crate::connection::client::Client;
+use crate::connection::config_directory::host_names;
 use crate::failure::{Failure, Result};
 
 /// Returns the stack's origin (`HOST:FILE` of its first deployment). Fails if another project has the name.

@@ -9,11 +9,11 @@ use swarm_proto::v1;
 use swarm_proto::v1::task_intent::Exited;
 
 use crate::cli::UpOptions;
-use crate::client::Client;
+use crate::cli::flags::Mode;
+use crate::connection::client::Client;
+use crate::connection::older_managers;
 use crate::containers::startup;
 use crate::failure::Result;
-use crate::flags::Mode;
-use crate::older_managers;
 use crate::services::reruns::{RunOutcome, run_again, sort_by_dependencies};
 
 const TASK_INTENT_FORMAT: u32 = 16;

@@ -16,9 +16,9 @@ use super::{
     intent, name_clash, older_clusters, refresh, request, run_mounts, secret_commands, traefik, up_options,
 };
 use crate::cli::{Pull, StackSpecArgs};
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::older_managers;
 use crate::failure::{Failure, Result};
-use crate::older_managers;
 
 /// A deployment request, and the changes that it would make.
 pub struct PreparedDeployment {
@@ -216,8 +216,11 @@ async fn provide_images(
 ) -> Result<()> {
     if matches!(purpose, BuildPurpose::Deployment) && stack_args.images.with_registry_auth {
         let pulled = stack.services.values().filter(|it| it.build.is_none() || stack_args.images.no_build);
-        crate::registry_auth::store_logins(client, pulled.map(|it| &*it.spec.task.container.image.name))
-            .await;
+        crate::connection::registry_auth::store_logins(
+            client,
+            pulled.map(|it| &*it.spec.task.container.image.name),
+        )
+        .await;
     }
     images::keep_existing(client, stack, stack_args, project, quiet).await;
     if !stack_args.images.no_build {

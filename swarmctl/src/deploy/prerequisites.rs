@@ -11,7 +11,7 @@ use super::progress::{self, FollowUntil, Rollout};
 use super::seed_volumes::edits::copy_edits;
 use super::{intent, seed_volumes};
 use crate::cli::{StackSpecArgs, WaitArgs};
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::containers::startup::{StartGoal, Startup};
 use crate::failure::{Failure, Result};
 use crate::services::reruns;

@@ -15,10 +15,10 @@ use tonic::Code;
 
 use super::seed_volumes;
 use crate::cli::{PreviewArgs, ProjectArgs, StackSpecArgs};
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::older_managers;
 use crate::failure::{Failure, FailureCode, Result};
-use crate::older_managers;
-use crate::route_urls::ProxyNodes;
+use crate::progress::route_urls::ProxyNodes;
 pub use base_images::use_own_base_images;
 pub use copy_data::DataCopy;
 pub use serving::report_serving;

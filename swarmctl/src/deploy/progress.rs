@@ -12,16 +12,16 @@ use tonic::Code as Status;
 use super::change_text::short_name;
 use super::{failure_logs, file_rollbacks, preview};
 use crate::cli::WaitArgs;
-use crate::client::Client;
-use crate::client::watch::Watch;
+use crate::cli::routes::is_server;
+use crate::connection::client::Client;
+use crate::connection::client::watch::Watch;
 use crate::failure::{Failure, FailureCode, Result};
+use crate::progress::route_auth::require_auth_services;
+use crate::progress::route_urls::RouteUrls;
 use crate::progress::{
     Goal, ProgressWatcher, SETTLE_TIME, WaitSubject, check_running, describe_closed_port, unhealthy_reason,
     warn_of_port_conflicts, warn_of_waived_ports,
 };
-use crate::route_auth::require_auth_services;
-use crate::route_urls::RouteUrls;
-use crate::routes::is_server;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long an agent may take to notice that a task's closed port is open again, e.g. after a sidecar update.
@@ -367,7 +367,7 @@ async fn show_addresses(
     urls: &RouteUrls,
 ) -> Result<()> {
     for service in services {
-        for route in crate::routes::from_service(service) {
+        for route in crate::cli::routes::from_service(service) {
             println!("{}  {}", short_name(&stack.name, service.name()), urls.describe(&route));
         }
     }
@@ -379,7 +379,7 @@ async fn show_addresses(
     let node = port_address::node_address(&nodes).unwrap_or("NODE");
     for service in published {
         let service_label = short_name(&stack.name, service.name());
-        for range in PortRange::group(&crate::published_ports::from_wire(&service.ports)) {
+        for range in PortRange::group(&crate::progress::published_ports::from_wire(&service.ports)) {
             println!("{service_label}  {}", format_address(node, &range));
         }
     }
@@ -429,7 +429,8 @@ mod tests {
     #[test]
     fn http_ports_are_shown_with_a_url_scheme() {
         let shown = |text: &str| {
-            let ports = crate::published_ports::from_wire(&crate::parse::ports(text).expect("a port"));
+            let ports =
+                crate::progress::published_ports::from_wire(&crate::cli::parse::ports(text).expect("a port"));
             format_address("10.0.0.1", &PortRange::group(&ports)[0])
         };
         assert_eq!(shown("[::1]:8080:80"), "http://[::1]:8080   (only from localhost, on any node)");

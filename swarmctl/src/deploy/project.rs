@@ -28,8 +28,9 @@ fn open_partly(args: &ProjectArgs, skipped: SkippedSteps) -> Result<Project> {
     let text = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
         Some((name.into_string().ok()?, value.into_string().ok()?))
     };
-    let is_visible =
-        |(name, _): &(String, String)| !crate::token_login::SECRET_ENV_VARS.contains(&name.as_str());
+    let is_visible = |(name, _): &(String, String)| {
+        !crate::connection::token_login::SECRET_ENV_VARS.contains(&name.as_str())
+    };
     let request = LoadOptions {
         directory: directory.to_owned(),
         variables: std::env::vars_os().filter_map(text).filter(is_visible).collect(),

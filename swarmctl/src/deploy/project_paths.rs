@@ -27,7 +27,7 @@ use swarm_model::{HostPathKind, PathStorage, SystemFields, VolumeHostPath};
 use super::seed_volumes::Volumes;
 use super::{local_files, project};
 use crate::cli::StackSpecArgs;
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::failure::{Failure, Result};
 use checkout::Checkout;
 pub use checkout::is_ci_job;

@@ -9,7 +9,7 @@ use swarm_compose::cluster::Stack;
 use swarm_model::{PulledImage, SystemFields};
 use swarm_proto::v1;
 
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::failure::Result;
 use crate::services;
 

@@ -15,7 +15,7 @@ use super::seed_volumes::edits::{PendingEdits, confirm_deliveries, copy_edits};
 use super::seed_volumes::{self, Volumes, Workspace};
 use super::{local_files, project};
 use crate::cli::{ProjectArgs, WaitArgs};
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::failure::{Failure, Result};
 use crate::services::{self, control, restart};
 use files::Upload;
@@ -232,7 +232,7 @@ fn open_origin_project(args: &ProjectArgs, specs: &mut Vec<v1::ServiceSpec>) -> 
 /// The Compose file from which the service's stack was first deployed, if that was on this machine.
 fn origin_file(spec: &v1::ServiceSpec) -> Option<&Path> {
     let (host, file) = spec.labels.origin()?.split_once(':')?;
-    crate::config_directory::host_names().iter().any(|it| it == host).then(|| Path::new(file))
+    crate::connection::config_directory::host_names().iter().any(|it| it == host).then(|| Path::new(file))
 }
 
 fn is_deployed_from_here(spec: &v1::ServiceSpec) -> bool {

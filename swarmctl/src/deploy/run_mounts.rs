@@ -9,9 +9,9 @@ use swarm_proto::v1;
 
 use super::seed_volumes::{self, Volumes};
 use crate::cli::ProjectFiles;
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::local_node;
 use crate::failure::{Failure, Result};
-use crate::local_node;
 
 /// How long to wait for the one-off service to release a volume.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);

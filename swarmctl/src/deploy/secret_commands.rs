@@ -18,7 +18,7 @@ use tokio::io::AsyncReadExt;
 use tokio::process::Command;
 
 use crate::cli::SecretCommandArgs;
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::failure::{Failure, Result};
 
 /// The time limit of one command, long enough to type a passphrase or touch a hardware key.

@@ -28,10 +28,10 @@ use swarm_proto::v1;
 
 use super::directory_stats::DirectoryStats;
 use super::local_files;
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::task_stream::copy;
+use crate::display::output::format_size;
 use crate::failure::{Failure, FailureCode, Result};
-use crate::output::format_size;
-use crate::task_stream::copy;
 pub use advice::print_locations;
 pub use checks::{check_external, check_hidden_data, check_still_uploadable};
 pub use detect::find_local_changes;
@@ -72,8 +72,11 @@ pub struct Workspace {
 
 impl Workspace {
     pub fn new(project: &Project, merge_local_files: bool) -> Self {
-        let digest =
-            Sha256::digest(format!("{}:{}", crate::config_directory::host_names()[0], project.directory));
+        let digest = Sha256::digest(format!(
+            "{}:{}",
+            crate::connection::config_directory::host_names()[0],
+            project.directory
+        ));
         let location_hash =
             digest.iter().take(8).fold(0, |location_hash, byte| location_hash << 8 | u64::from(*byte));
         Self {

@@ -6,7 +6,7 @@ use swarm_compose::cluster::Stack;
 use swarm_compose::{Project, traefik};
 use swarm_proto::v1;
 
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::failure::Result;
 
 /// Returns the equivalent routes, unless Traefik runs in the stack or the cluster. Hosts with routes are omitted.

@@ -9,7 +9,7 @@ use swarm_proto::v1;
 
 use super::pulled_images;
 use crate::cli::{Pull, StackSpecArgs, UpOptions};
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::failure::{Failure, Result};
 use crate::services::stop_timeout;
 

@@ -11,7 +11,7 @@ use swarm_errors::if_found;
 use tempfile::TempDir;
 
 use super::git;
-use crate::context::ContextStore;
+use crate::connection::context::ContextStore;
 use crate::failure::{Failure, Result};
 
 const MAX_TEXT_BYTES: usize = 1 << 20;

@@ -10,8 +10,8 @@ use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 use tokio::sync::watch;
 
-use crate::client::Client;
-use crate::task_stream::new_request_stream;
+use crate::connection::client::Client;
+use crate::connection::task_stream::new_request_stream;
 
 /// The maximum number of nodes that prefetch layers. The remaining nodes later get the layers from these nodes.
 const MAX_PREFETCH_NODES: usize = 64;

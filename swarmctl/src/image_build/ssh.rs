@@ -18,8 +18,8 @@ use tokio::process::{Child, Command};
 use tokio::sync::mpsc;
 
 use crate::cli::BuildSsh;
+use crate::connection::task_stream::{TaskSender, send_to_task};
 use crate::failure::{Failure, Result};
-use crate::task_stream::{TaskSender, send_to_task};
 
 /// Message numbers of the SSH agent protocol (draft-miller-ssh-agent).
 const SSH_AGENT_FAILURE: u8 = 5;

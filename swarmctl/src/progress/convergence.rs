@@ -11,7 +11,7 @@ use v1::update_status::State;
 
 use super::readiness;
 use super::task_status::{has_completed, has_restarted, reason, restarts, should_run};
-use crate::flags::Mode;
+use crate::cli::flags::Mode;
 
 /// How long new tasks are monitored if the service sets no monitor period. Updates use the same default.
 const DEFAULT_MONITOR_PERIOD: Duration = Duration::from_secs(5);

@@ -200,7 +200,7 @@ fn redraw_sequence(lines_before: usize, frame: &[String]) -> String {
 
 /// Formats where the ports are reachable, e.g. ` :8080 on any node :9000 on the nodes that run its tasks`.
 fn describe_ports(ports: &[v1::PortSpec]) -> String {
-    let ports = crate::published_ports::from_wire(ports);
+    let ports = crate::progress::published_ports::from_wire(ports);
     let (host, mesh): (Vec<_>, Vec<_>) =
         PortRange::group(&ports).into_iter().partition(|range| range.first.mode == PortMode::Host);
     let shown = |ranges: Vec<PortRange<'_>>, location: &str| {
@@ -261,7 +261,7 @@ mod tests {
 
     #[test]
     fn host_mode_ports_are_listed_apart_from_routing_mesh_ports() {
-        let ports = |text: &str| crate::parse::ports(text).expect("a port");
+        let ports = |text: &str| crate::cli::parse::ports(text).expect("a port");
         let mut both = ports("8080-8081:80-81");
         both.extend(ports("published=9000,target=90,mode=host"));
         assert_eq!(

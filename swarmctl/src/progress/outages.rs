@@ -6,7 +6,7 @@ use swarm_proto::v1;
 use swarm_proto::v1::service_summary::State;
 
 use crate::cli::WaitArgs;
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::failure::{Failure, FailureCode, Result};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

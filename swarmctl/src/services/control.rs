@@ -11,12 +11,12 @@ use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 
 use super::reruns::{self, depends_on, is_sidecar_of, sort_by_dependencies};
+use crate::cli::flags::Mode;
 use crate::cli::{StopTimeout, WaitArgs};
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::{older_managers, task_stream};
 use crate::failure::{Failure, FailureCode, Result};
-use crate::flags::Mode;
 use crate::progress::{self, Goal};
-use crate::{older_managers, task_stream};
 
 /// The maximum number of signal requests in flight. A node accepts 128 concurrent requests for its tasks.
 const MAX_PARALLEL_SIGNALS: usize = 16;

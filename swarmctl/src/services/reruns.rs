@@ -7,8 +7,8 @@ use v1::restart_policy::Condition;
 use v1::update_status::State;
 
 use crate::cli::WaitArgs;
-use crate::client::Client;
-use crate::client::watch::Watch;
+use crate::connection::client::Client;
+use crate::connection::client::watch::Watch;
 use crate::failure::{Failure, FailureCode, Result};
 use crate::progress;
 

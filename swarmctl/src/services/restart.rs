@@ -8,11 +8,12 @@ use swarm_proto::v1::begin_task_stream::What;
 
 use super::control;
 use crate::cli::WaitArgs;
-use crate::client::Client;
-use crate::client::watch::Watch;
+use crate::cli::flags::Mode;
+use crate::connection::client::Client;
+use crate::connection::client::watch::Watch;
+use crate::connection::task_stream;
 use crate::failure::{Failure, FailureCode, Result};
-use crate::flags::Mode;
-use crate::{progress, task_stream};
+use crate::progress;
 
 /// Restarts one service after the other, and stops at the first failure. Stopped and asleep services start.
 pub async fn restart(client: &Client, names: &[String], wait: &WaitArgs) -> Result<()> {

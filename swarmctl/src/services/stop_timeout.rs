@@ -15,10 +15,10 @@ use tokio::time::Instant;
 
 use super::control;
 use crate::cli::{StopTimeout, WaitArgs};
-use crate::client::Client;
-use crate::client::watch::Watch;
+use crate::connection::client::Client;
+use crate::connection::client::watch::Watch;
+use crate::connection::task_stream;
 use crate::failure::Result;
-use crate::task_stream;
 
 /// The maximum number of requests in flight. A node accepts 128 concurrent requests for its tasks.
 const MAX_PARALLEL_REQUESTS: usize = 16;

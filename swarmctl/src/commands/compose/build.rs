@@ -6,8 +6,8 @@ use swarm_compose::Project;
 use swarm_model::SystemFields;
 
 use crate::cli::{ComposeBuildArgs, ComposePushArgs, ImageCommand, ProjectArgs};
-use crate::client::Client;
 use crate::commands::{for_each_name, image};
+use crate::connection::client::Client;
 use crate::deploy::images::{self, BuildPurpose};
 use crate::deploy::{preview, project, project_paths, secret_commands, seed_volumes};
 use crate::failure::Result;

@@ -6,10 +6,10 @@ use swarm_compose::Project;
 use swarm_compose::cluster::pre_start_owner;
 use swarm_proto::v1;
 
+use crate::cli::compose_mode::ComposeMode;
 use crate::cli::{ContainerStatus, ProjectArgs};
-use crate::client::Client;
 use crate::commands::exec;
-use crate::compose_mode::ComposeMode;
+use crate::connection::client::Client;
 use crate::containers::{Container, ProjectState, is_one_off};
 use crate::deploy::{name_clash, project, resolve_name, seed_volumes};
 use crate::failure::{Failure, Result};

@@ -7,12 +7,12 @@ use swarm_proto::v1;
 
 use super::deployed::DeployedServices;
 use crate::cli::{ComposeEventsArgs, ProjectArgs};
-use crate::client::Client;
-use crate::client::watch::Watch;
 use crate::commands::time_flag::parse_micros;
+use crate::connection::client::Client;
+use crate::connection::client::watch::Watch;
 use crate::containers::{Container, ProjectState, is_one_off, is_up};
+use crate::display::output::rfc3339;
 use crate::failure::Result;
-use crate::output::rfc3339;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct ContainerEvent {

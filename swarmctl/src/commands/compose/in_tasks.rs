@@ -11,13 +11,14 @@ use crate::cli::{
     AttachArgs, ComposeCopyArgs, ComposeExportArgs, ComposePortArgs, ComposeStatsArgs, ContainerStatus,
     CopyArgs, ExecArgs, ProjectArgs, StatsArgs,
 };
-use crate::client::Client;
 use crate::commands::exec::{self, stats};
 use crate::commands::{cp, for_each_name, node};
+use crate::connection::client::Client;
 use crate::containers::{Container, is_one_off};
+use crate::display::output::Format;
 use crate::failure::{Failure, Result};
-use crate::output::Format;
-use crate::{published_ports, services};
+use crate::progress::published_ports;
+use crate::services;
 
 pub async fn exec(
     client: &Client,

@@ -11,14 +11,14 @@ use super::deployed::DeployedServices;
 use crate::cli::{
     ComposeRestartArgs, ContainerStatus, DownArgs, KillArgs, ProjectArgs, ServicesArgs, StopArgs, WaitArgs,
 };
-use crate::client::Client;
 use crate::commands::{exec, for_each_name};
+use crate::connection::client::Client;
+use crate::connection::task_stream;
 use crate::containers::startup::{self, StartGoal, Startup, restarts_with};
 use crate::containers::{Container, ProjectState, is_one_off};
 use crate::deploy::refresh;
 use crate::failure::{Failure, Result};
 use crate::services::{self, control, reruns, restart, stop_timeout};
-use crate::task_stream;
 
 /// Finds the services of a command that changes them. Compose prints nothing to stdout for such a command.
 pub async fn select(client: &Client, project: &ProjectArgs, names: &[String]) -> Result<DeployedServices> {

@@ -8,13 +8,13 @@ use swarm_model::{Stack, SystemFields};
 use swarm_proto::v1;
 
 use super::deployed::DeployedServices;
+use crate::cli::compose_mode::ComposeMode;
 use crate::cli::{ComposeImagesArgs, ComposeLsArgs, ContainerStatus, ProjectArgs};
-use crate::client::Client;
 use crate::commands::stack::removal::volumes_of;
-use crate::compose_mode::ComposeMode;
+use crate::connection::client::Client;
 use crate::containers::{Container, ProjectState, is_one_off};
+use crate::display::output::{ANY_VALUE, Format, Row, filter, format_size, print, short_id};
 use crate::failure::Result;
-use crate::output::{ANY_VALUE, Format, Row, filter, format_size, print, short_id};
 
 /// Prints one row per replica, from its running or newest task.
 pub async fn list_images(client: &Client, project: &ProjectArgs, args: &ComposeImagesArgs) -> Result<()> {

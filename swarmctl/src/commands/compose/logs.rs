@@ -2,9 +2,9 @@
 
 use super::deployed::DeployedServices;
 use crate::cli::{ComposeLogsArgs, LogDisplayArgs, ProjectArgs};
-use crate::client::Client;
-use crate::client::watch::Watch;
 use crate::commands::logs::{self, LogFollower, LogTarget};
+use crate::connection::client::Client;
+use crate::connection::client::watch::Watch;
 use crate::containers::{Container, ProjectState, is_one_off};
 use crate::deploy;
 use crate::failure::{Failure, Result};

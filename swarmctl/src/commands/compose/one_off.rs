@@ -7,17 +7,18 @@ use swarm_compose::{MAX_FILE_BYTES, text_file};
 use swarm_model::{DockerContainer, Stack, SystemFields, empty_values};
 use swarm_proto::v1;
 
+use crate::cli::parse;
 use crate::cli::{
     ComposeRunArgs, ImageArgs, ProjectArgs, ProjectFiles, RunTarget, StackSpecArgs, TransientServices,
     UpOptions, WaitArgs,
 };
-use crate::client::Client;
 use crate::commands::run::{RunOptions, run_once};
 use crate::commands::{exec, service};
+use crate::connection::client::Client;
 use crate::containers::{ONE_OFF_LABEL, ProjectState, SERVICE_LABEL, is_up};
 use crate::deploy::{prerequisites, project, run_mounts, seed_volumes};
 use crate::failure::{Failure, Result};
-use crate::{parse, services};
+use crate::services;
 
 pub async fn run(client: &Client, project: ProjectArgs, args: &ComposeRunArgs) -> Result<ExitCode> {
     let (name, mode) =
@@ -137,7 +138,7 @@ fn one_off_service(
         || format!("{prefix}{}", service::generated_name(&format!("{}-run", name.replace('_', "-"))));
     v1::ServiceSpec {
         name: args.name.clone().unwrap_or_else(generated),
-        mode: Some(crate::flags::Mode::Replicated.to_proto()),
+        mode: Some(crate::cli::flags::Mode::Replicated.to_proto()),
         labels: preview_labels(&template.labels),
         ports: if args.service_ports { template.ports } else { overrides.ports },
         task: Some(one_off_task(template.task.unwrap_or_default(), overrides.env, args)),

@@ -9,12 +9,12 @@ use swarm_proto::v1;
 
 use super::deployed::DeployedServices;
 use crate::cli::{ComposePsArgs, ContainerStatus, ProjectArgs};
-use crate::client::Client;
 use crate::commands::task;
+use crate::connection::client::Client;
 use crate::containers::{Container, ONE_OFF_LABEL, SERVICE_LABEL, is_one_off};
 use crate::deploy::project;
+use crate::display::output::{Row, print, short_id, time_ago};
 use crate::failure::{Failure, Result};
-use crate::output::{Row, print, short_id, time_ago};
 
 const HEADERS: [&str; 7] = ["NAME", "IMAGE", "COMMAND", "SERVICE", "CREATED", "STATUS", "PORTS"];
 const MAX_COMMAND_CHARS: usize = 20;

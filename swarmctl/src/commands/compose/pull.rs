@@ -9,8 +9,8 @@ use swarm_compose::{Node, Project};
 use swarm_proto::v1;
 
 use crate::cli::{ComposePullArgs, ProjectArgs, PullPolicy};
-use crate::client::Client;
 use crate::commands::{for_each_name, image};
+use crate::connection::client::Client;
 use crate::deploy::{name_clash, project, pulled_images, seed_volumes};
 use crate::failure::Result;
 

@@ -4,11 +4,11 @@ use swarm_model::SystemFields;
 use swarm_proto::v1;
 
 use crate::cli::{ComposeRmArgs, ProjectArgs, ServiceCommand, VolumeCommand, WaitArgs};
-use crate::client::Client;
 use crate::commands::{service, volume};
+use crate::connection::client::Client;
 use crate::containers::ProjectState;
+use crate::display::prompt::{self, Echo};
 use crate::failure::{Failure, Result};
-use crate::prompt::{self, Echo};
 use crate::services::control;
 
 pub async fn run(client: &Client, project: &ProjectArgs, args: &ComposeRmArgs) -> Result<()> {

@@ -6,16 +6,16 @@ use super::deployed::DeployedServices;
 use super::remove::{anonymous_volumes, remove_services};
 use super::{down, foreground};
 use crate::cli::{DeployArgs, ProjectArgs, ProjectFiles, TransientServices, UpArgs, UpOptions, WaitArgs};
-use crate::client::Client;
 use crate::commands::stack::plan;
+use crate::connection::client::Client;
 use crate::containers::is_one_off;
 use crate::deploy::apply::{self, ExitedServicePolicy};
 use crate::deploy::images::BuildPurpose;
 use crate::deploy::prepare::prepare;
 use crate::deploy::progress::FollowUntil;
 use crate::deploy::{older_clusters, project};
+use crate::display::output::Format;
 use crate::failure::{Failure, Result};
-use crate::output::Format;
 use crate::services::stop_timeout;
 
 pub async fn run(client: &Client, args: UpArgs) -> Result<ExitCode> {

@@ -10,18 +10,18 @@ use std::sync::Arc;
 use swarm_proto::v1;
 
 use super::deployed::{DeployedServices, running_tasks};
+use crate::cli::flags::Mode;
 use crate::cli::{ComposeWatchArgs, DeployArgs, ProjectArgs, ProjectFiles};
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::wait_until::WaitUntil;
 use crate::deploy::apply::{self, ExitedServicePolicy};
 use crate::deploy::progress::FollowUntil;
 use crate::deploy::{project, refresh};
+use crate::display::interrupt::wait_for_ctrl_c;
 use crate::failure::{Failure, Result};
-use crate::flags::Mode;
 use crate::image_build::file_watch::FileWatcher;
-use crate::interrupt::wait_for_ctrl_c;
 use crate::progress::Goal;
 use crate::services;
-use crate::wait_until::WaitUntil;
 use rules::{Action, Rule, Steps};
 
 pub async fn run(client: &Client, project: &ProjectArgs, args: &ComposeWatchArgs) -> Result<()> {

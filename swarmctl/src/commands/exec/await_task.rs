@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use swarm_proto::v1;
 
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::services;
 use crate::services::reruns::{self, RunOutcome};
 

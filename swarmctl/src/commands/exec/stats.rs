@@ -11,11 +11,11 @@ use swarm_proto::v1::from_task::Message as TaskReply;
 use tonic::Streaming;
 
 use crate::cli::StatsArgs;
-use crate::client::Client;
 use crate::commands::network;
+use crate::connection::client::Client;
+use crate::connection::task_stream::{TaskSender, disconnected_error, new_request_stream};
+use crate::display::output::{Format, Row, format_memory, format_size, print};
 use crate::failure::{Failure, Result};
-use crate::output::{Format, Row, format_memory, format_size, print};
-use crate::task_stream::{TaskSender, disconnected_error, new_request_stream};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait for task states: a new leader has them only after the nodes have reported.

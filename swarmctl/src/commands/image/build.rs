@@ -7,19 +7,19 @@ use swarm_proto::v1;
 
 use super::super::service;
 use crate::cli::{BuildArgs, WaitArgs};
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::display::interrupt::wait_for_ctrl_c;
 use crate::failure::Result;
 use crate::image_build::file_watch::ContextWatcher;
 use crate::image_build::progress::BuildDisplay;
 use crate::image_build::{build, read_context};
-use crate::interrupt::wait_for_ctrl_c;
 
 const DEPLOY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Runs `image build`. Ctrl-C terminates this process, which cancels the build.
 pub async fn run(client: &Client, mut args: BuildArgs) -> Result<()> {
     if args.stack.is_some() {
-        crate::older_managers::require_format(client, 14, "--stack").await?;
+        crate::connection::older_managers::require_format(client, 14, "--stack").await?;
     }
     if let Some(service) = &args.deploy {
         // Fails before the build if the service does not exist.

@@ -5,9 +5,9 @@ use swarm_docker::{inspect, to_docker};
 use swarm_proto::v1;
 
 use super::super::print_objects;
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::display::output::{Format, Row, format_size, print, rfc3339, short_id, time_ago};
 use crate::failure::{Failure, Result};
-use crate::output::{Format, Row, format_size, print, rfc3339, short_id, time_ago};
 
 /// The maximum width of the CREATED BY column, unless `--no-trunc` is set.
 const MAX_COMMAND_CHARS: usize = 45;

@@ -9,7 +9,7 @@ use futures_util::stream::FuturesUnordered;
 
 use super::{LogTarget, StderrMode, stream_logs};
 use crate::cli::LogDisplayArgs;
-use crate::client::Client;
+use crate::connection::client::Client;
 
 /// How long to wait for the last log lines after the containers have exited.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);

@@ -6,7 +6,7 @@ use swarm_proto::v1::{self, SubscribeLogsRequest};
 use tonic::{Code, Streaming};
 
 use crate::cli::{LogDisplayArgs, ProjectArgs};
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::deploy;
 use crate::failure::{Failure, Result};
 

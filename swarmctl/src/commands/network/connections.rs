@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use swarm_proto::v1;
 
 use super::node_query::query_nodes;
-use crate::client::Client;
 use crate::commands::doctor::hostname;
+use crate::connection::client::Client;
+use crate::display::output::{Format, Row, print};
 use crate::failure::{Failure, Result};
-use crate::output::{Format, Row, print};
 
 /// Prints the connection counts of `services`, or of all services if the list is empty.
 pub async fn connections(client: &Client, services: &[String], format: &Format) -> Result<()> {

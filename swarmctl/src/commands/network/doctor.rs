@@ -8,11 +8,11 @@ use swarm_proto::{legacy, v1};
 
 use super::get;
 use super::node_query::{QueryResult, query_nodes};
-use crate::client::Client;
 use crate::commands::doctor::{hostname, new_finding, report_findings};
 use crate::commands::{encryption, node_conditions};
+use crate::connection::client::Client;
+use crate::display::output::Format;
 use crate::failure::Result;
-use crate::output::Format;
 
 const MAX_LISTED_HOSTS: usize = 5;
 

@@ -8,8 +8,8 @@ use swarm_proto::v1::begin_task_stream::What;
 use swarm_proto::v1::from_task::Message as TaskReply;
 use tokio::time::{Instant, timeout_at};
 
-use crate::client::Client;
-use crate::task_stream::new_request_stream;
+use crate::connection::client::Client;
+use crate::connection::task_stream::new_request_stream;
 
 const MAX_CONCURRENT_QUERIES: usize = 64;
 /// The timeout per node, so that a hanging node does not delay the other queries for long.

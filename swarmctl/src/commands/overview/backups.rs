@@ -11,11 +11,11 @@ use swarm_model::{Mount, MountKind, Stack};
 use swarm_model::{SystemFields, Timestamp};
 use swarm_proto::v1;
 
-use crate::client::Client;
 use crate::commands::restore::plan::{self, Source};
 use crate::commands::volume::backup::all_volumes;
+use crate::connection::client::Client;
+use crate::display::output::{Format, Row, print, rfc3339, time_ago};
 use crate::failure::{Failure, Result};
-use crate::output::{Format, Row, print, rfc3339, time_ago};
 
 const HEADERS: [&str; 5] = ["STACK", "DATA", "WOULD LOSE", "PLACE", "VERIFIED"];
 const PARALLEL_LISTINGS: usize = 8;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use swarm_proto::v1;
 
 use super::status_text::{Page, format_time};
-use crate::output::time_ago;
+use crate::display::output::time_ago;
 use crate::progress::{task_reason, task_state};
 
 /// The maximum number of events shown. `swarmctl events` lists the rest.

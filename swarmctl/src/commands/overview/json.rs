@@ -5,7 +5,7 @@ use swarm_docker::inspect;
 use swarm_proto::v1;
 
 use crate::commands::events;
-use crate::output::rfc3339;
+use crate::display::output::rfc3339;
 
 pub fn overview_json(overview: &v1::ClusterOverview, unscheduled_volumes: &[String]) -> Value {
     json!({

@@ -8,8 +8,8 @@ use reqwest::{Client, Url};
 use swarm_errors::chain;
 use tempfile::{NamedTempFile, TempPath};
 
+use crate::connection::oidc::is_loopback;
 use crate::failure::{Failure, Result};
-use crate::oidc::is_loopback;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);

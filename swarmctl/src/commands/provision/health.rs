@@ -6,9 +6,9 @@ use swarm_proto::v1::{self, FindingSeverity, ManagerStatus, NodeCheck, NodeState
 use tokio::time::Instant;
 
 use super::host::{DaemonConnection, Host};
-use crate::client::Client;
 use crate::commands::doctor::hostname;
 use crate::commands::{network, node_conditions};
+use crate::connection::client::Client;
 use crate::failure::{Failure, Result};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -11,12 +11,12 @@ use tonic::transport::Channel;
 
 use super::package::{Package, PackageFormat, Platform};
 use super::requirements::GlibcVersion;
-use crate::client::Client;
-use crate::context::Target;
+use crate::connection::client::Client;
+use crate::connection::context::Target;
+use crate::connection::ssh::tunnel::Tunnel;
+use crate::connection::ssh::{self, Destination, LOGIN_TIMEOUT};
+use crate::display::output::format_memory;
 use crate::failure::{Failure, FailureCode, Result};
-use crate::output::format_memory;
-use crate::ssh::tunnel::Tunnel;
-use crate::ssh::{self, Destination, LOGIN_TIMEOUT};
 
 const HOST_SCRIPT: &str = include_str!("host.sh");
 /// The path of the new `swarmctl` after [`Host::stage`]. The installed version may be too old to relay API calls.

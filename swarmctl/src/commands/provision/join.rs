@@ -10,10 +10,10 @@ use super::health::{self, HealthGoal};
 use super::host::{DaemonConnection, Host, PARALLEL_UPLOADS};
 use super::package::{Package, PackageSource};
 use crate::cli::{AddNodeArgs, CreateClusterArgs, NewHostsArgs, Role};
-use crate::client::Client;
 use crate::commands::cluster::{role_name, wire_role};
 use crate::commands::doctor::hostname;
-use crate::context::{ContextEntry, ContextStore, check_name};
+use crate::connection::client::Client;
+use crate::connection::context::{ContextEntry, ContextStore, check_name};
 use crate::failure::{Failure, Result};
 
 pub async fn create(args: CreateClusterArgs) -> Result<()> {

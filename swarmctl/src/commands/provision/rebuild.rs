@@ -16,13 +16,13 @@ use super::health::{self, HealthGoal};
 use super::host::{DaemonConnection, Host};
 use super::join::{check_arguments, prepare_hosts, request_join, running_daemons};
 use crate::cli::{RebuildArgs, Role};
-use crate::client::Client;
 use crate::commands::overview::backups::writable_binds;
 use crate::commands::recovery::confirm;
 use crate::commands::recovery::source::ClusterBackup;
 use crate::commands::volume::backup::all_volumes;
 use crate::commands::volume::restore_lost::is_lost;
-use crate::context::{ContextEntry, ContextStore, check_name};
+use crate::connection::client::Client;
+use crate::connection::context::{ContextEntry, ContextStore, check_name};
 use crate::failure::{Failure, Result};
 
 pub async fn rebuild(args: &RebuildArgs) -> Result<()> {
@@ -145,8 +145,12 @@ async fn prepare_jobs(manager: &Client, backup: &ClusterBackup, holds_jobs: bool
         .retry(|| async { manager.clusters().get_backups(v1::GetClusterBackupsRequest::default()).await })
         .await?;
     if holds_jobs {
-        crate::older_managers::require_format(manager, swarm_model::RestoreRun::FORMAT, "--hold-jobs")
-            .await?;
+        crate::connection::older_managers::require_format(
+            manager,
+            swarm_model::RestoreRun::FORMAT,
+            "--hold-jobs",
+        )
+        .await?;
         let request = v1::ContinueRebuildRequest { step: Step::HoldJobs.into() };
         manager.retry(|| async { manager.clusters().continue_rebuild(request).await }).await?;
     }

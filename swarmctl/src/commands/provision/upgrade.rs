@@ -9,11 +9,11 @@ use super::host::{
 };
 use super::package::{Package, PackageSource};
 use crate::cli::UpgradeClusterArgs;
-use crate::client::Client;
 use crate::commands::doctor::hostname;
-use crate::context::Target;
+use crate::connection::client::Client;
+use crate::connection::context::Target;
+use crate::connection::ssh::Destination;
 use crate::failure::{Failure, Result};
-use crate::ssh::Destination;
 
 /// A node to which the new swarmd package has been uploaded.
 struct StagedNode {

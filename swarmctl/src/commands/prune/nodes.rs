@@ -6,11 +6,11 @@ use swarm_model::OperatorRole;
 use swarm_proto::v1;
 use tonic::Code;
 
-use crate::client::Client;
 use crate::commands::doctor::hostname;
+use crate::connection::client::Client;
+use crate::connection::older_managers::has_format_14;
+use crate::display::output::format_size;
 use crate::failure::Result;
-use crate::older_managers::has_format_14;
-use crate::output::format_size;
 
 #[derive(Default)]
 pub struct PrunedNodes {

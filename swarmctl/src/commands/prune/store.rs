@@ -7,11 +7,11 @@ use swarm_model::Service;
 use swarm_proto::v1;
 use tonic::Code;
 
-use crate::client::Client;
 use crate::commands::image::inspect::blob_sizes;
+use crate::connection::client::Client;
+use crate::connection::older_managers::has_format_14;
+use crate::display::output::format_size;
 use crate::failure::Result;
-use crate::older_managers::has_format_14;
-use crate::output::format_size;
 
 const MAX_LISTED_HOLDERS: usize = 20;
 

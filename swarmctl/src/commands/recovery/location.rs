@@ -9,8 +9,8 @@ use swarm_model::BackupLocation;
 use swarm_proto::v1;
 
 use crate::cli::BackupAccessArgs;
+use crate::display::output::time_ago;
 use crate::failure::{Failure, Result};
-use crate::output::time_ago;
 
 /// The secret through which nodes get the operator's keys during a rebuild, if the cluster's own keys fail.
 const KEYS_SECRET: &str = "swarm-rebuild-keys";

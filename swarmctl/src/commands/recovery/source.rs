@@ -17,8 +17,8 @@ use super::{backup_file, format_counts, format_managers, image_summary, invalid_
 use crate::cli::BackupAccessArgs;
 use crate::commands::autolock::read_key;
 use crate::commands::volume::backup::read_identity;
+use crate::display::output::{format_size, rfc3339};
 use crate::failure::{Failure, Result};
-use crate::output::{format_size, rfc3339};
 
 const CHUNK_BYTES: usize = 256 << 10;
 /// The progress of the images is printed at most this many times.

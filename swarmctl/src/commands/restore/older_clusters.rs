@@ -9,12 +9,12 @@ use tokio::sync::Semaphore;
 use tonic::Code;
 
 use super::run::Restore;
-use crate::client::Client;
 use crate::commands::volume::backup::download;
 use crate::commands::volume::undo::resume_schedule;
+use crate::connection::client::Client;
+use crate::connection::older_managers;
+use crate::connection::task_stream::undo::undo_id;
 use crate::failure::Result;
-use crate::older_managers;
-use crate::task_stream::undo::undo_id;
 
 /// Time for the node to report the restored volumes, and for the managers to elect a leader.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(20);

@@ -8,10 +8,10 @@ use swarm_model::{SystemFields, Timestamp};
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 
-use crate::client::Client;
 use crate::commands::volume::backup::{fetch_backups, run_request};
+use crate::connection::client::Client;
+use crate::display::output::{rfc3339, time_ago};
 use crate::failure::{Failure, Result};
-use crate::output::{rfc3339, time_ago};
 
 /// A volume to restore, and the backups that its node has found.
 pub struct Source {

@@ -9,12 +9,12 @@ use swarm_proto::v1::start_restore_request::Target;
 
 use super::older_clusters;
 use super::plan::{Step, check_identity};
-use crate::client::{Client, is_transient};
 use crate::commands::volume::moving::ProgressLine;
+use crate::connection::client::{Client, is_transient};
+use crate::connection::older_managers;
+use crate::connection::task_stream::undo;
+use crate::display::output::{format_size, time_ago};
 use crate::failure::{Failure, FailureCode, Result};
-use crate::older_managers;
-use crate::output::{format_size, time_ago};
-use crate::task_stream::undo;
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);

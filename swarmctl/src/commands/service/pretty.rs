@@ -7,9 +7,9 @@ use swarm_model::terminal_text::escape_line;
 use swarm_model::{Autoscale, CanaryPolicy, GenericDemand};
 use swarm_proto::v1;
 
-use crate::flags::Mode;
-use crate::output::{format_cpus, format_memory, join_labels, time_ago};
-use crate::parse::dependency_shown;
+use crate::cli::flags::Mode;
+use crate::cli::parse::dependency_shown;
+use crate::display::output::{format_cpus, format_memory, join_labels, time_ago};
 
 pub fn show(service: &v1::Service) {
     let spec = service.spec.clone().unwrap_or_default();
@@ -93,7 +93,7 @@ fn print_networking(service: &v1::Service, spec: &v1::ServiceSpec, container: Op
             .map_or_else(String::new, |it| format!("shared with service {it}")),
     );
     let port = |range: &swarm_model::PortRange<'_>| {
-        let mapping = crate::published_ports::format_range(range);
+        let mapping = crate::progress::published_ports::format_range(range);
         match (traffic_policy_name(&range.first.into()), range.first.proxy_protocol) {
             ("cluster", false) => mapping,
             ("cluster", true) => format!("{mapping} (PROXY protocol)"),
@@ -101,12 +101,14 @@ fn print_networking(service: &v1::Service, spec: &v1::ServiceSpec, container: Op
             (traffic, true) => format!("{mapping} ({traffic}, PROXY protocol)"),
         }
     };
-    let ports = crate::published_ports::from_wire(&service.ports);
+    let ports = crate::progress::published_ports::from_wire(&service.ports);
     print_field(
         "Ports",
         &swarm_model::PortRange::group(&ports).iter().map(port).collect::<Vec<_>>().join(", "),
     );
-    crate::routes::from_service(service).iter().for_each(|route| print_field("Route", &route.to_string()));
+    crate::cli::routes::from_service(service)
+        .iter()
+        .for_each(|route| print_field("Route", &route.to_string()));
     if spec.session_affinity() != v1::SessionAffinity::None {
         println!("Affinity:       {}", session_affinity(spec));
     }

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use swarm_proto::v1;
 
 use crate::cli::StackSpecArgs;
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::deploy::change_text;
 use crate::deploy::images::BuildPurpose;
 use crate::deploy::prepare::{PreparedDeployment, prepare};
@@ -13,8 +13,8 @@ use crate::deploy::project_paths::remote;
 use crate::deploy::seed_volumes::edits::PendingEdits;
 use crate::deploy::seed_volumes::{self, VolumeSeed};
 use crate::deploy::summary::revision_heading;
+use crate::display::output::Format;
 use crate::failure::Result;
-use crate::output::Format;
 
 /// The exit code of `stack plan` if the deployment would change something.
 pub const CHANGES_EXIT_CODE: u8 = 2;

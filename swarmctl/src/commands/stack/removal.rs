@@ -5,11 +5,11 @@ use swarm_model::{Stack, SystemFields};
 use swarm_proto::{SCOPED_TRAILER, v1};
 
 use crate::cli::{DownArgs, ProjectArgs, WaitArgs};
-use crate::client::Client;
 use crate::commands::volume::trash::Removal;
+use crate::connection::client::Client;
+use crate::connection::task_stream::undo::undo_options;
 use crate::deploy::{local_files, progress, project, seed_volumes};
 use crate::failure::{Failure, Result};
-use crate::task_stream::undo::undo_options;
 
 pub async fn down(client: &Client, name: &str, args: &DownArgs) -> Result<()> {
     let stack = match client.stacks().get(v1::GetStackRequest { name: name.to_owned() }).await {

@@ -7,11 +7,11 @@ use swarm_proto::v1;
 
 use super::plan;
 use crate::cli::WaitArgs;
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::deploy::change_text;
 use crate::deploy::progress::{self, FollowUntil, Rollout};
+use crate::display::output::{Format, Row, print, rfc3339, time_ago};
 use crate::failure::{Failure, Result};
-use crate::output::{Format, Row, print, rfc3339, time_ago};
 
 pub fn history(stack: &v1::Stack, format: &Format) -> Result<()> {
     let row = |revision: &v1::stack::Revision| {

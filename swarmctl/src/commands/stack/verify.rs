@@ -11,19 +11,19 @@ use swarm_proto::v1;
 use swarm_proto::v1::verify_stack_request::Step;
 
 use crate::cli::{StackVerifyArgs, WaitArgs};
-use crate::client::Client;
 use crate::commands::doctor::hostname;
 use crate::commands::overview::backups::is_project_input;
 use crate::commands::restore::plan::{self, Source};
 use crate::commands::restore::run::Restore;
 use crate::commands::stack_restore::volumes::mounts_volume;
 use crate::commands::volume::backup;
+use crate::connection::client::Client;
+use crate::connection::older_managers::has_format;
+use crate::connection::task_stream::copy::VolumeImport;
 use crate::deploy::progress::{FollowUntil, Rollout, await_removal, await_rollout};
+use crate::display::interrupt::wait_for_ctrl_c;
+use crate::display::output::{format_memory, time_ago};
 use crate::failure::{Failure, FailureCode, Result};
-use crate::interrupt::wait_for_ctrl_c;
-use crate::older_managers::has_format;
-use crate::output::{format_memory, time_ago};
-use crate::task_stream::copy::VolumeImport;
 
 /// The copy must leave this much of a disk free, and a tenth of the memory.
 const SPARE_DISK_BYTES: u64 = 2 << 30;
@@ -49,7 +49,7 @@ struct Verifier<'a> {
 }
 
 pub async fn run(client: &Client, args: &StackVerifyArgs) -> Result<()> {
-    crate::older_managers::require_format(client, Verification::FORMAT, "stack verify").await?;
+    crate::connection::older_managers::require_format(client, Verification::FORMAT, "stack verify").await?;
     let (name, verifier) = (&args.name, Verifier::new(client, args).await?);
     verifier.check_capacity().await.map_err(|it| it.with_subject(&format!("cannot verify stack {name}")))?;
     verifier

@@ -5,7 +5,7 @@ use swarm_docker::inspect;
 use swarm_proto::v1;
 use tokio_stream::StreamExt;
 
-use crate::client::Client;
+use crate::connection::client::Client;
 
 /// Returns the task's health in the format of Docker's `State.Health`, or null if the task was never checked.
 pub async fn fetch(client: &Client, task: &v1::Task) -> Value {

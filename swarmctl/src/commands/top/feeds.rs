@@ -10,7 +10,7 @@ use tonic::Streaming;
 
 use super::rows::sanitize;
 use super::state::{ConnectionState, FeedEvent, TopState};
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::failure::Failure;
 
 /// The maximum number of unread events per subscription.

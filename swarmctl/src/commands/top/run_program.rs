@@ -11,9 +11,9 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use super::command::CommandLine;
 use super::keys::ResumeMode;
 use super::terminal::Screen;
-use crate::context::SelectedCluster;
+use crate::connection::context::SelectedCluster;
+use crate::connection::selection_variables::{CONTEXT_ENV_VAR, HOST_ENV_VAR};
 use crate::failure::{Failure, Result};
-use crate::selection_variables::{CONTEXT_ENV_VAR, HOST_ENV_VAR};
 
 /// By shell convention, a program that a signal killed exits with this value plus the signal number.
 const SIGNAL_EXIT_BASE: i32 = 128;

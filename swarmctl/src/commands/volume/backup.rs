@@ -16,10 +16,10 @@ use tonic::Code;
 use super::moving::ProgressLine;
 use super::{get, get_any_volume, list_all};
 use crate::cli::S3Args;
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::task_stream::{disconnected_error, new_request_stream, undo};
+use crate::display::output::{Format, Row, format_duration, format_size, print, rfc3339, time_ago};
 use crate::failure::{Failure, Result};
-use crate::output::{Format, Row, format_duration, format_size, print, rfc3339, time_ago};
-use crate::task_stream::{disconnected_error, new_request_stream, undo};
 
 const MAX_IDENTITY_BYTES: usize = 64 << 10;
 const NOTE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -7,14 +7,14 @@ use swarm_model::{Stack, SystemFields};
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::local_node;
+use crate::connection::task_stream::{copy, undo};
 use crate::deploy::project;
 use crate::failure::{Failure, Result};
-use crate::local_node;
-use crate::task_stream::{copy, undo};
 
 pub async fn run(client: &Client, name: &str, path: Option<PathBuf>) -> Result<()> {
-    crate::older_managers::require_format(client, 14, "volume convert").await?;
+    crate::connection::older_managers::require_format(client, 14, "volume convert").await?;
     let volume = super::get(client, name).await?;
     if let Some(directory) = &volume.directory {
         return Err(Failure::failed(format!("volume {name} is already backed by {}", directory.path)));

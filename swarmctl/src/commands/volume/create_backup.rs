@@ -10,12 +10,12 @@ use tonic::Code;
 use super::backup::{choose_location, run_request};
 use super::{get_any_volume, list_all};
 use crate::cli::BackupArgs;
-use crate::client::Client;
+use crate::cli::parse;
+use crate::connection::client::Client;
+use crate::connection::older_managers::require_format;
+use crate::connection::task_stream::disconnected_error;
+use crate::display::output::{format_duration, format_size};
 use crate::failure::{Failure, Result};
-use crate::older_managers::require_format;
-use crate::output::{format_duration, format_size};
-use crate::parse;
-use crate::task_stream::disconnected_error;
 
 /// A volume, and the settings with which it is backed up. `keep` is 0 for a manual backup.
 struct Member<'a> {

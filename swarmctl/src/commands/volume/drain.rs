@@ -7,9 +7,9 @@ use swarm_proto::v1;
 use swarm_proto::v1::leaving_data::Prospect;
 
 use super::moving;
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::display::output::format_size;
 use crate::failure::{Failure, Result};
-use crate::output::format_size;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 

@@ -8,13 +8,15 @@ use swarm_proto::v1;
 use tokio::time::sleep;
 
 use crate::cli::WaitArgs;
-use crate::client::Client;
 use crate::commands::restore::run::CONTINUES_WARNING;
+use crate::connection::client::Client;
+use crate::connection::older_managers;
+use crate::connection::task_stream::undo::undo_id;
+use crate::display::interrupt;
 use crate::failure::{Failure, FailureCode, Result};
+use crate::progress;
 use crate::services::reruns::RunOutcome;
 use crate::services::{self, control};
-use crate::task_stream::undo::undo_id;
-use crate::{interrupt, older_managers, progress};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -67,7 +69,7 @@ impl<'a> Hold<'a> {
             let request =
                 v1::UpdateHoldRequest { id: id.clone(), event: event.into(), volume: String::new() };
             let sent = client.retry(|| async { client.volumes().update_hold(request.clone()).await }).await;
-            if sent.is_err_and(|it| crate::client::is_transient(&it))
+            if sent.is_err_and(|it| crate::connection::client::is_transient(&it))
                 && is_run_by_leader
                 && event == v1::HoldEvent::Finish
             {

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use swarm_proto::v1;
 
 use super::{get, node_summary};
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::display::output::format_size;
 use crate::failure::{Failure, Result};
-use crate::output::format_size;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The poll interval while the service is stopped. It is short, so that the reported downtime is accurate.

@@ -8,10 +8,10 @@ use super::super::recovery::confirm;
 use super::trash::Removal;
 use super::{get_any_volume, hostname, node_summary, total_size, volume_row};
 use crate::cli::PruneArgs;
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::task_stream::undo::undo_options;
+use crate::display::output::{ANY_VALUE, filter, format_size};
 use crate::failure::{Failure, Result};
-use crate::output::{ANY_VALUE, filter, format_size};
-use crate::task_stream::undo::undo_options;
 
 pub async fn remove(client: &Client, volume: &v1::Volume, purge: bool) -> Result<()> {
     client
@@ -23,7 +23,7 @@ pub async fn remove(client: &Client, volume: &v1::Volume, purge: bool) -> Result
 }
 
 pub async fn remove_copy(client: &Client, name: &str, node: &str, force: bool, purge: bool) -> Result<()> {
-    crate::older_managers::require_format_13(client, "volume rm --node").await?;
+    crate::connection::older_managers::require_format_13(client, "volume rm --node").await?;
     let mut volume = get_any_volume(client, name).await?;
     if volume.unregistered {
         return Err(Failure::usage(format!(

@@ -7,12 +7,12 @@ use super::backup::{BackupSource, download, parse_location, read_identity};
 use super::create_backup::mounted_with;
 use super::{create, find_existing, list_all, restore_lost};
 use crate::cli::VolumeRestoreArgs;
-use crate::client::Client;
 use crate::commands::restore::plan::{self, Source, Step};
 use crate::commands::restore::run::{cancel, report_restored, resume};
+use crate::connection::client::Client;
+use crate::connection::older_managers;
+use crate::connection::task_stream::undo::undo_options;
 use crate::failure::{Failure, Result};
-use crate::older_managers;
-use crate::task_stream::undo::undo_options;
 
 pub(super) struct RestoreOptions {
     pub identity: String,

@@ -9,13 +9,13 @@ use swarm_proto::v1::start_restore_request::Target;
 
 use super::restore::RestoreOptions;
 use super::{get_any_volume, list_all};
-use crate::client::Client;
 use crate::commands::recovery::confirm;
 use crate::commands::restore::plan::{self, Source};
 use crate::commands::restore::run::{CONTINUES_WARNING, Restore, report_restored};
+use crate::connection::client::Client;
+use crate::connection::older_managers::require_format_13;
+use crate::display::interrupt;
 use crate::failure::{Failure, FailureCode, Result};
-use crate::interrupt;
-use crate::older_managers::require_format_13;
 
 const FEATURE_DESCRIPTION: &str = "restoring the volume of a lost node";
 

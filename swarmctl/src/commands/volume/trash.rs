@@ -9,12 +9,12 @@ use swarm_proto::v1::begin_task_stream::What;
 
 use super::super::recovery::confirm;
 use crate::cli::{TrashArgs, TrashSelection};
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::older_managers;
+use crate::connection::task_stream::copy;
+use crate::connection::task_stream::undo::{undo_advice, undo_id};
+use crate::display::output::{Row, format_duration, format_size, print, rfc3339, time_ago};
 use crate::failure::{Failure, Result};
-use crate::older_managers;
-use crate::output::{Row, format_duration, format_size, print, rfc3339, time_ago};
-use crate::task_stream::copy;
-use crate::task_stream::undo::{undo_advice, undo_id};
 
 /// How long to wait for nodes to remove data. Until then, the names of the volumes cannot be used again.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);

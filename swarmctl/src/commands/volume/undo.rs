@@ -9,10 +9,10 @@ use super::hold::Hold;
 use super::moving;
 use super::trash::{self, Trashed};
 use crate::cli::{TrashSelection, UndoArgs};
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::task_stream::{copy, undo};
+use crate::display::output::time_ago;
 use crate::failure::{Failure, Result};
-use crate::output::time_ago;
-use crate::task_stream::{copy, undo};
 
 pub async fn run(client: &Client, args: &UndoArgs) -> Result<()> {
     // A removal through the Docker API returns before the nodes have moved the data to their trash.

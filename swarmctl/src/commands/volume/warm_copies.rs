@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use swarm_proto::v1;
 
-use crate::output::rfc3339;
+use crate::display::output::rfc3339;
 
 /// A warm copy that is older than this counts as out of sync. Copies are normally refreshed every few seconds.
 const MAX_IN_SYNC_AGE: Duration = Duration::from_secs(60);

@@ -10,7 +10,7 @@ use swarm_proto::v1;
 use tonic::Code;
 
 use crate::cli::UpOptions;
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::containers::{Container, ProjectState, replica_count};
 use crate::failure::{Failure, Result};
 
@@ -153,7 +153,8 @@ fn starts_replacing_unhealthy(
 }
 
 fn keep_definition(spec: &mut v1::ServiceSpec, deployed: &v1::ServiceSpec) {
-    let is_same_mode = crate::flags::Mode::from_spec(spec) == crate::flags::Mode::from_spec(deployed);
+    let is_same_mode =
+        crate::cli::flags::Mode::from_spec(spec) == crate::cli::flags::Mode::from_spec(deployed);
     let mode = if is_same_mode { spec.mode } else { deployed.mode };
     *spec = v1::ServiceSpec { mode, depends_on: std::mem::take(&mut spec.depends_on), ..deployed.clone() };
 }

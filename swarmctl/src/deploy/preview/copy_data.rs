@@ -12,10 +12,10 @@ use swarm_model::Stack;
 use swarm_proto::task_stream::MAX_BACKUP_GROUP;
 use swarm_proto::v1;
 
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::task_stream::copy::VolumeImport;
 use crate::deploy::seed_volumes::{self, Volumes};
 use crate::failure::{Failure, Result};
-use crate::task_stream::copy::VolumeImport;
 
 pub struct DataCopy {
     source: String,

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use swarm_proto::v1;
 
 use crate::cli::WaitArgs;
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::deploy::change_text::short_name;
+use crate::display::output::relative_time;
 use crate::failure::{Failure, FailureCode, Result};
-use crate::output::relative_time;
-use crate::route_urls::RouteUrls;
+use crate::progress::route_urls::RouteUrls;
 
 /// A wildcard certificate and the local CA need less time than this, and are polled more often.
 const ORDER_NOTE_DELAY: Duration = Duration::from_secs(2);
@@ -32,7 +32,7 @@ pub async fn report_serving(
     }
     for service in services {
         let service_name = short_name(name, service.name());
-        for route in crate::routes::from_service(service) {
+        for route in crate::cli::routes::from_service(service) {
             eprintln!("{service_name}  {}", urls.describe(&route));
         }
     }

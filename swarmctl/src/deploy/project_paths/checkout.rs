@@ -8,7 +8,7 @@ use swarm_proto::v1;
 
 use super::choice::{CheckoutDirectory, CheckoutUse, checkout_use, overlaps};
 use super::facts::Facts;
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::deploy::local_files::transient_directory;
 use crate::deploy::seed_volumes::Volumes;
 use crate::failure::Result;

@@ -9,7 +9,7 @@ use swarm_proto::v1::{self, StoredCopyOutcome};
 
 use super::MountHolds;
 use crate::cli::{RunTarget, StackSpecArgs};
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::containers::is_one_off;
 use crate::deploy::seed_volumes::stored_copy::{self, Origin};
 use crate::deploy::seed_volumes::{self, Volumes, Workspace};

@@ -14,11 +14,11 @@ use super::local_paths::{self, LocalPaths, Storage};
 use super::placement::ClusterSnapshot;
 use super::{checkout, lost_data};
 use crate::cli::{ProjectFiles, StackSpecArgs, TransientServices};
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::{local_node, older_managers};
 use crate::deploy::seed_volumes::Volumes;
 use crate::deploy::{local_files, request};
 use crate::failure::{Failure, Result};
-use crate::{local_node, older_managers};
 
 const TRANSIENT_MOUNT_FORMAT: u32 = 16;
 

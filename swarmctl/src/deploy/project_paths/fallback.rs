@@ -12,11 +12,11 @@ use swarm_model::FallbackFiles;
 use swarm_proto::v1;
 
 use super::choice::overlaps;
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::{local_node, older_managers};
 use crate::deploy::directory_stats::DirectoryStats;
 use crate::deploy::local_files;
 use crate::failure::Failure;
-use crate::{local_node, older_managers};
 
 /// A directly mounted project path.
 #[derive(Debug, Clone)]

@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::cli::WaitArgs;
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::failure::{Failure, FailureCode, Result};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

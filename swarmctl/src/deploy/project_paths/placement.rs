@@ -9,10 +9,10 @@ use swarm_model::{
 };
 use swarm_proto::v1;
 
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::local_node;
 use crate::deploy::seed_volumes::Volumes;
 use crate::failure::{FailureCode, Result};
-use crate::local_node;
 
 #[derive(Debug, Default)]
 pub struct ClusterSnapshot {

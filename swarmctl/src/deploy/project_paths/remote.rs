@@ -8,11 +8,11 @@ use std::path::{Component, Path, PathBuf};
 
 use swarm_proto::v1;
 
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::task_stream::copy;
 use crate::deploy::directory_stats::walk;
 use crate::deploy::seed_volumes::{display_path, is_placeholder};
 use crate::failure::Failure;
-use crate::task_stream::copy;
 
 const MAX_COMPARED_BYTES: u64 = 64 << 20;
 const MAX_COMPARED_FILES: usize = 100_000;

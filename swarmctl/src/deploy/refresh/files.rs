@@ -10,11 +10,11 @@ use swarm_proto::v1;
 
 use super::plan::{LocalFile, ServicePlan};
 use super::read_failure;
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::task_stream::copy;
 use crate::deploy::seed_volumes::display_path;
 use crate::failure::{Failure, FailureCode, Result};
 use crate::services;
-use crate::task_stream::copy;
 
 /// The file read limit. It exceeds the managers' size limit, so that an oversized file gets their error.
 const MAX_FILE_BYTES: usize = 2 << 20;

@@ -10,7 +10,7 @@ use swarm_compose::cluster::{self, Content};
 use swarm_model::{FileKind, SystemFields};
 use swarm_proto::v1;
 
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::failure::Result;
 
 /// A service's reference to a secret or config, and the corresponding local file.

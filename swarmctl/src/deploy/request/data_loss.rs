@@ -7,7 +7,7 @@ use swarm_compose::cluster;
 use swarm_model::{MountKind, ServiceMode, ServiceSpec, SystemFields, single_quote};
 use swarm_proto::v1;
 
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::deploy::seed_volumes::Volumes;
 use crate::failure::{Failure, Result};
 

@@ -11,11 +11,11 @@ use swarm_proto::v1;
 
 use super::{data_loss, empty_volumes};
 use crate::cli::Pull;
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::older_managers::has_format;
 use crate::deploy::project;
 use crate::deploy::seed_volumes::{self, Volumes};
 use crate::failure::Result;
-use crate::older_managers::has_format;
 
 /// The anonymous volumes that services mount now: service name, then target, then volume name.
 type AnonymousMounts = BTreeMap<String, BTreeMap<String, String>>;

@@ -7,10 +7,10 @@ use std::io;
 use swarm_model::{Stack, SystemFields};
 use swarm_proto::v1;
 
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::task_stream::copy;
 use crate::deploy::seed_volumes::Volumes;
 use crate::failure::Result;
-use crate::task_stream::copy;
 
 const MAX_CHECKED_VOLUMES: usize = 32;
 

@@ -32,7 +32,7 @@ fn project() -> Project {
 
 fn args(commands: &[&str]) -> SecretCommandArgs {
     SecretCommandArgs {
-        secret_command: commands.iter().map(|it| crate::parse::key_value(it).unwrap()).collect(),
+        secret_command: commands.iter().map(|it| crate::cli::parse::key_value(it).unwrap()).collect(),
     }
 }
 

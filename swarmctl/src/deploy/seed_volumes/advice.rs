@@ -6,7 +6,7 @@ use swarm_model::SystemFields;
 use swarm_proto::v1;
 
 use super::list_volumes;
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::failure::Failure;
 
 const MAX_LISTED_PATHS: usize = 5;

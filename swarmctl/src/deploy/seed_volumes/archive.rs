@@ -9,7 +9,7 @@ use swarm_proto::task_stream::{CHUNK_BYTES, ChunkWriter};
 
 use super::is_missing;
 use crate::deploy::directory_stats::DirectoryStats;
-use crate::output::format_size;
+use crate::display::output::format_size;
 
 pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 

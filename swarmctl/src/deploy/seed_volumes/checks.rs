@@ -6,7 +6,7 @@ use swarm_proto::v1;
 
 use super::mirror::is_only_read;
 use super::{Volumes, display_path, has_entry, is_filled};
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::deploy::local_files;
 use crate::failure::{Failure, Result};
 

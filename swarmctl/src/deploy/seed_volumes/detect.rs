@@ -19,10 +19,10 @@ use super::snapshot::{Comparison, Snapshot, UploadedHashes};
 use super::stamp::{PathScan, Uploader};
 use super::volume_mounts::{self, VolumeMount, are_idle};
 use super::{VolumeSeed, Volumes, Workspace, uploaded_volumes};
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::task_stream::copy;
 use crate::deploy::directory_stats::{MAX_COMPARED_BYTES, MAX_COMPARED_FILES, content_digest};
 use crate::failure::{Failure, Result};
-use crate::task_stream::copy;
 
 /// The largest volume that is downloaded for a comparison.
 const MAX_COMPARED_VOLUME_BYTES: u64 = 1 << 30;

@@ -13,9 +13,9 @@ use super::mirror::Mirror;
 use super::record::UploadRecord;
 use super::volume_mounts::VolumeMount;
 use super::{display_path, read_failure};
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::task_stream::copy;
 use crate::failure::Result;
-use crate::task_stream::copy;
 
 /// The two zero blocks at the end of a tar archive.
 const TAR_TRAILER_BYTES: u64 = 1024;

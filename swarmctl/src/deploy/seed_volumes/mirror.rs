@@ -17,11 +17,11 @@ use super::edits::{CopyMethod, PendingEdits};
 use super::record::UploadRecord;
 use super::snapshot::Snapshot;
 use super::volume_mounts::{self, VolumeMount};
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::task_stream::copy;
+use crate::connection::task_stream::undo::undo_options;
 use crate::deploy::directory_stats::DirectoryStats;
 use crate::failure::{Failure, Result};
-use crate::task_stream::copy;
-use crate::task_stream::undo::undo_options;
 
 pub fn is_only_read(stack: &cluster::Stack, volume: &str) -> bool {
     !stack.project_paths.values().any(|path| path.is_written && path.volume.as_deref() == Some(volume))
@@ -56,7 +56,7 @@ impl Mirror {
         last: Option<FullUpload>,
         mounts: &[VolumeMount],
     ) -> Result<Self> {
-        crate::older_managers::require_format(
+        crate::connection::older_managers::require_format(
             client,
             swarm_model::TrashTerms::FORMAT,
             "copying a whole directory",

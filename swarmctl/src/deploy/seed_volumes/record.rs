@@ -10,7 +10,7 @@ use swarm_proto::v1;
 
 use super::snapshot::UploadedHashes;
 use super::stamp::UploadStamp;
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::failure::Result;
 
 #[derive(Clone)]

@@ -10,7 +10,7 @@ use super::edits::PendingEdits;
 use super::record::UploadRecord;
 use super::stamp::{PathScan, UploadStamp};
 use super::{VolumeSeed, Volumes, Workspace, has_entry, is_filled, is_missing, mirror, read_failure};
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::deploy::directory_stats::DirectoryStats;
 use crate::deploy::project_paths::MountHolds;
 use crate::failure::Result;

@@ -13,10 +13,10 @@ use super::record::UploadRecord;
 use super::snapshot::{Snapshot, UploadedHashes};
 use super::stamp::{PathScan, UploadStamp};
 use super::{Workspace, list_volumes};
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::task_stream::copy;
 use crate::deploy::local_files::transient_directory;
 use crate::failure::Result;
-use crate::task_stream::copy;
 
 /// Where the mounted directory is, as seen from this client.
 #[derive(Clone, Copy)]

@@ -14,10 +14,10 @@ use super::{
     DELETION_TIMEOUT, POLL_INTERVAL, VolumeSeed, Volumes, describe_source, display_path, is_missing,
     list_volumes, read_failure, record,
 };
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::task_stream::copy;
 use crate::deploy::directory_stats::content_digest;
 use crate::failure::Result;
-use crate::task_stream::copy;
 
 pub async fn fill_volumes(
     client: &Client,

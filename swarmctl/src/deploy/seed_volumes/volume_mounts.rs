@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use swarm_proto::v1;
 
-use crate::client::Client;
+use crate::connection::client::Client;
 use crate::failure::Result;
 
 pub struct VolumeMount {

@@ -7,15 +7,15 @@ use swarm_proto::v1;
 
 use super::POLL_INTERVAL;
 use super::exits::ForegroundRun;
+use crate::cli::compose_mode::ComposeMode;
 use crate::cli::{DeployArgs, ForegroundArgs, LogDisplayArgs};
-use crate::client::Client;
 use crate::commands::compose::logs::is_detached;
 use crate::commands::logs::{self, LogFollower};
-use crate::compose_mode::ComposeMode;
+use crate::connection::client::Client;
 use crate::containers::{ProjectState, is_one_off};
 use crate::deploy::project;
+use crate::display::output::rfc3339;
 use crate::failure::Result;
-use crate::output::rfc3339;
 
 /// How long the last lines may take while other containers keep running.
 const LAST_LINES_TIME: Duration = Duration::from_millis(500);

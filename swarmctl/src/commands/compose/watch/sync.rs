@@ -12,10 +12,10 @@ use swarm_proto::v1::from_task::Message as TaskReply;
 use swarm_proto::v1::to_task::Message as TaskRequest;
 
 use super::rules::Steps;
-use crate::client::Client;
+use crate::connection::client::Client;
+use crate::connection::task_stream::copy::{open_stream, send_archive};
+use crate::connection::task_stream::{disconnected_error, new_request_stream, send_to_task};
 use crate::failure::{Failure, Result};
-use crate::task_stream::copy::{open_stream, send_archive};
-use crate::task_stream::{disconnected_error, new_request_stream, send_to_task};
 
 /// The number of paths per `rm` command, which keeps its arguments below the kernel's limit.
 const MAX_REMOVALS_PER_COMMAND: usize = 200;

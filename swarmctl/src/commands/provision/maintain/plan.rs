@@ -9,10 +9,10 @@ use swarm_proto::v1::service_summary::State as SlotState;
 use swarm_proto::v1::{self, ManagerStatus, NodeAvailability, OnNodeLoss};
 
 use crate::cli::RebootPolicy;
+use crate::cli::flags::Mode;
 use crate::commands::doctor::hostname;
 use crate::commands::node_drain::{RESTORE_LABEL, format_names, tasks_with_data};
 use crate::commands::provision::health::non_voter_reason;
-use crate::flags::Mode;
 
 /// The cluster at one time.
 #[derive(Debug, Default)]

@@ -5,7 +5,7 @@ use swarm_proto::v1::{self, ManagerStatus, NodeAvailability};
 
 use super::plan::{Baseline, Snapshot, spec_with};
 use crate::cli::RebootPolicy;
-use crate::flags::Mode;
+use crate::cli::flags::Mode;
 
 /// Builds a cluster from nodes such as `a:leader` or `b:manager:down`, and tasks such as `db@a:data` or `web@`.
 fn cluster(nodes: &str, tasks: &str) -> Snapshot {

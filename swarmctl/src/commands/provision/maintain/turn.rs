@@ -8,9 +8,9 @@ use tokio::time::Instant;
 use super::plan::{self, Baseline, Preparation, Snapshot};
 use super::{Member, read_snapshot};
 use crate::cli::{MaintainArgs, RebootPolicy};
-use crate::client::Client;
 use crate::commands::node_drain::format_names;
 use crate::commands::provision::health::{self, HealthGoal};
+use crate::connection::client::Client;
 use crate::failure::{Failure, FailureCode, Result};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

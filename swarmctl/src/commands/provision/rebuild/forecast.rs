@@ -7,8 +7,8 @@ use swarm_proto::v1;
 
 use crate::commands::recovery::source::ClusterBackup;
 use crate::commands::restore::plan::{self, Source, Step};
+use crate::display::output::{format_size, time_ago};
 use crate::failure::Result;
-use crate::output::{format_size, time_ago};
 
 pub fn print(backup: &ClusterBackup, holds_jobs: bool) -> Result<()> {
     println!("The cluster state is from {}, in {}:", time_ago(backup.header.taken_at), backup.name);

@@ -8,13 +8,13 @@ use swarm_proto::v1;
 
 use super::volumes::{Outcome, Outcomes};
 use crate::cli::RebuildArgs;
-use crate::client::Client;
 use crate::commands::doctor::hostname;
 use crate::commands::node_drain::format_names;
 use crate::commands::overview::backups::writable_binds;
 use crate::commands::recovery::source::ClusterBackup;
+use crate::connection::client::Client;
+use crate::display::output::{rfc3339, time_ago};
 use crate::failure::{Failure, Result};
-use crate::output::{rfc3339, time_ago};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
@@ -184,7 +184,7 @@ async fn print_dns(manager: &Client, rebuild: &v1::Rebuild, services: &[v1::Serv
         proxies.into_iter().filter(|it| it.exclusion.is_empty()).map(|it| it.data_address).collect();
     println!("\nDNS records to change (behind NAT or a load balancer, use the public addresses):");
     for host in
-        services.iter().flat_map(crate::routes::from_service).map(|it| it.host).collect::<BTreeSet<_>>()
+        services.iter().flat_map(crate::cli::routes::from_service).map(|it| it.host).collect::<BTreeSet<_>>()
     {
         println!("  {host}  ->  {}", proxies.join(", "));
     }

@@ -10,13 +10,13 @@ use swarm_proto::v1;
 use swarm_proto::v1::start_restore_request::Target;
 use tokio::sync::OnceCell;
 
-use crate::client::Client;
 use crate::commands::overview::backups::is_project_input;
 use crate::commands::recovery::source::ClusterBackup;
 use crate::commands::restore::plan::{Source, Step, choose_all, scheduled_request};
 use crate::commands::restore::run::{Restore, report_restored};
 use crate::commands::volume::backup::all_volumes;
 use crate::commands::volume::restore_lost::is_lost;
+use crate::connection::client::Client;
 use crate::failure::{Failure, Result};
 
 /// The number of groups that are submitted at a time. The leader runs fewer at once.

@@ -4,7 +4,7 @@ use swarm_proto::v1;
 
 use super::super::rows::{DIM, PLAIN, Row, wrap_text};
 use super::super::state::TopState;
-use crate::output::{format_memory, format_size};
+use crate::display::output::{format_memory, format_size};
 
 /// The width of [`short_text`], with the gap before it.
 const SHORT_WIDTH: usize = 20;
