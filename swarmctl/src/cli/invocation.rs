@@ -123,7 +123,8 @@ mod tests {
         };
         match Invocation::read(words.into_iter().map(Into::into).collect(), variable) {
             Ok(Invocation::Command(words, mode)) => {
-                format!("{mode:?} {}", words.join(" ".as_ref()).display())
+                let mode = if mode == ComposeMode::EXACT { "Exact" } else { "Native" };
+                format!("{mode} {}", words.join(" ".as_ref()).display())
             }
             Ok(Invocation::PluginMetadata) => "metadata".to_owned(),
             Err(_) => "error".to_owned(),

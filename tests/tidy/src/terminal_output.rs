@@ -3,9 +3,9 @@
 /// The modules that may write unescaped bytes, each with the reason.
 const EXEMPT: &[(&str, &str)] = &[
     ("stdio.rs", "the macros"),
-    ("output.rs", "JSON and templates"),
+    ("display/output.rs", "JSON and templates"),
     ("commands.rs", "JSON and completion scripts"),
-    ("ssh/tunnel.rs", "the API relay"),
+    ("connection/ssh/tunnel.rs", "the API relay"),
     ("progress/draw.rs", "cursor movements around escaped lines"),
     ("commands/overview/status_text.rs", "colours around escaped text"),
     ("commands/top/terminal.rs", "the screen, whose text is escaped in rows.rs"),

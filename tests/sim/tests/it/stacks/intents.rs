@@ -128,9 +128,9 @@ fn a_renewal_spares_shared_volumes_and_a_rejected_one_changes_nothing() {
 
 #[test]
 fn a_renewal_stops_a_routed_reader_of_the_volume() {
-    let (mut world, mut spec) = deployed_shop(1);
+    let (mut world, mut spec) = (TestWorld::with_agents(1, 3, 4), shop());
+    spec.volumes[0].labels.set_anonymous_owner(Some(&DB.to_owned()));
     spec.services[0].ports.clear();
-    deploy_and_wait(&mut world, &spec);
     spec.services[0].routes = vec![specs::route("shop.test", "/", 80)];
     spec.services[0].task.container.mounts =
         vec![Mount { read_only: true, ..specs::volume_mount("shop_data", "/static") }];
