@@ -23,6 +23,7 @@ pub mod project;
 pub mod project_paths;
 pub mod pulled_images;
 pub mod refresh;
+mod renewals;
 mod request;
 pub mod run_mounts;
 pub mod secret_commands;

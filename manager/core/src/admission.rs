@@ -99,8 +99,8 @@ pub struct Admission<'a> {
     /// Returns the nodes on which a host program listens on a port, each with a description for the operator.
     pub(crate) programs_on_port: &'a dyn Fn(HostPort) -> Vec<(NodeId, String)>,
     pub(crate) has_started: &'a dyn Fn(&Task) -> bool,
-    /// Whether a task reports a health state, e.g. from its image's check.
-    pub(crate) has_health_check: &'a dyn Fn(&Task) -> bool,
+    /// Returns the last report about a task that has not ended.
+    pub(crate) task_status: &'a dyn Fn(&Task) -> Option<swarm_model::TaskStatus>,
     /// Returns warnings about tasks that would not fit, for a stack and a store that contains its deployment.
     pub(crate) try_placement: &'a dyn Fn(&str, &Store) -> Vec<String>,
     /// The nodes' reports on their volumes.

@@ -1,6 +1,6 @@
 //! Carries out a prepared deployment.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use futures_util::TryFutureExt;
 use swarm_proto::v1;
@@ -12,14 +12,12 @@ use super::progress::{self, FollowUntil, Rollout};
 use super::project_paths::{self, fallback, remote};
 use super::seed_volumes::edits::{confirm_deliveries, copy_edits};
 use super::summary::print_summary;
-use super::{colocated_members, intent, older_clusters, preview, seed_volumes, up_options};
+use super::{colocated_members, intent, older_clusters, preview, renewals, seed_volumes, up_options};
 use crate::cli::{DeployArgs, WaitArgs};
 use crate::connection::client::Client;
 use crate::containers::startup::{self, StartGoal, Startup};
 use crate::failure::{Failure, FailureCode, Result};
 use crate::services::reruns::await_reruns;
-
-const RENEWAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How a deployment treats unchanged services that have completed.
 pub enum ExitedServicePolicy {
@@ -137,32 +135,12 @@ pub(super) async fn send(
             .map_err(|it| explain_disconnect(it, "continues"))?;
     }
     if prepared.request.tasks.as_ref().is_some_and(|it| !it.renew_anonymous_volumes.is_empty()) {
-        await_renewals(client, &response.changes, wait.timeout)
+        renewals::print(prepared.current.as_ref(), &response.changes);
+        renewals::wait(client, &response.changes, wait.timeout)
             .await
             .map_err(|it| explain_disconnect(it, "continues"))?;
     }
     Ok(response)
-}
-
-/// Waits until the old data has left the renewed volumes, so that the next command can fill them or undo the renewal.
-async fn await_renewals(client: &Client, changes: &[v1::Change], timeout: Duration) -> Result<()> {
-    let is_pending = |volume: &v1::Volume| {
-        changes.iter().any(|it| it.kind == "volume" && it.name == volume.name)
-            && volume.owner_id.is_empty()
-            && volume.copies.iter().any(|it| it.being_deleted && it.node_state() != v1::NodeState::Down)
-    };
-    let started = Instant::now();
-    while let Some(volume) = client.snapshot().list_volumes().await?.into_iter().find(is_pending) {
-        if started.elapsed() >= timeout {
-            let message = format!(
-                "timed out waiting for volume {} to be renewed; the deployment continues",
-                volume.name
-            );
-            return Err(Failure::new(FailureCode::Timeout, message).hint("swarmctl status"));
-        }
-        tokio::time::sleep(RENEWAL_POLL_INTERVAL).await;
-    }
-    Ok(())
 }
 
 /// Deploys as Compose does: waits until the containers have started or were created, whatever becomes of them.

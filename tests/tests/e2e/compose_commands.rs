@@ -139,3 +139,27 @@ fn keep_tasks_images_and_data(cluster: &Cluster) {
     ok("run -d web");
     assert_eq!(cluster.ctl_ok("service ls -q --filter name=shop-web-run").lines().count(), 1);
 }
+
+#[test]
+fn a_rollback_stops_a_migration_that_restarts_in_place_and_the_printed_undo_works() {
+    let cluster = Cluster::start(1).with_busybox();
+    let up = |migration: &str| {
+        let project = format!(
+            "name: shop
+services:
+  migrate: {{image: 'busybox:1', command: ['{migration}']}}
+  web:
+    {{image: 'busybox:1', stop_signal: SIGKILL, volumes: [/data], depends_on: {{migrate: {{condition: service_completed_successfully}}}}}}"
+        );
+        cluster.ctl(&["up", "--monitor", "-V", "-f", &cluster.write("compose.yaml", project)])
+    };
+    up("true").assert_code(0);
+    cluster.ctl_ok("exec shop_web touch /data/row");
+    let failed = up("false");
+    failed.assert_exit(4, "rolled back");
+    assert!(failed.stdout.starts_with("shop_web\nshop_web_"), "{failed:?}");
+    cluster.wait_stdout("service inspect --format {{.Spec.Stopped}} shop_migrate", |it| it == "true\n");
+    assert_eq!(cluster.ctl_ok("exec shop_web ls /data"), "");
+    cluster.ctl_ok(failed.stderr.lines().find_map(|it| it.split_once("to undo: swarmctl ")).unwrap().1);
+    assert_eq!(cluster.ctl_ok("exec shop_web ls /data"), "row\n");
+}

@@ -66,7 +66,7 @@ impl Fixture {
                 Vec::from_iter(is_used.then(|| (node(1).id, "sshd on node a".to_owned())))
             },
             has_started: &|_| true,
-            has_health_check: &|_| false,
+            task_status: &|_| None,
             volume_reports: &self.volume_reports,
             raft_status: &RaftStatus::default(),
             claims: &self.claims,

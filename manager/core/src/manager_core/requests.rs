@@ -154,9 +154,7 @@ impl ManagerCore {
             programs_on_port: &|port| {
                 leader.map_or_else(Vec::new, |leader| leader.observed.programs_on_port(port, &self.store))
             },
-            has_health_check: &|task| {
-                leader.and_then(|it| it.observed.tasks.get(task.id)?.status.health).is_some()
-            },
+            task_status: &|task| Some(leader?.observed.tasks.get(task.id)?.status.clone()),
             has_started: &|task| leader.is_none_or(|leader| leader.observed.tasks.may_have_started(task)),
             try_placement: &|stack, store| {
                 leader.map_or_else(Vec::new, |leader| {

@@ -52,7 +52,7 @@ impl World {
         self.workload.is_active = false;
         for site in SITES {
             self.submit(RemoveStack { name: site.to_owned(), remove_volumes: None });
-            for name in VOLUMES.iter().chain(&["spare"]).map(|name| format!("{site}_{name}")) {
+            for name in VOLUMES.iter().chain(&["spare", "cache"]).map(|name| format!("{site}_{name}")) {
                 if self.committed.volumes.contains_key(&name) {
                     self.submit(RemoveVolume::new(name));
                 }
@@ -158,7 +158,8 @@ impl World {
             self.fail_check("previews", "the removal of a preview waits for a node that is down".to_owned());
         }
         let mut deploy = self.draw(PREVIEW).deploy()?;
-        deploy.spec.volumes.truncate(VOLUMES.len());
+        deploy.spec.volumes.retain(|it| !it.name.ends_with("_spare"));
+        deploy.client.tasks.no_recreate &= deploy.client.tasks.renew_anonymous_volumes.is_empty();
         deploy.spec.services.retain(|it| it.routes.is_empty());
         self.run_for(Duration::from_secs(2));
         self.require(deploy);

@@ -145,6 +145,26 @@ fn a_stack_rolls_back_without_repeating_the_old_migration() {
 }
 
 #[test]
+fn restored_services_do_not_wait_for_a_migration_that_fails_after_the_rollback() {
+    let mut world = TestWorld::with_agents(952, 1, 1);
+    let (migration, mut web) = (spec(RestartCondition::OnFailure), specs::service("shop_web", 1));
+    web.depends_on.insert(ONE_SHOT.to_owned(), specs::dependency(DependencyCondition::Completed));
+    stacks::deploy(&mut world, &specs::stack("shop", &[&migration, &web]));
+    exit_next_task(&mut world, Duration::ZERO, 0);
+    stacks::wait_for(&mut world, StackState::Done);
+    stacks::deploy(
+        &mut world,
+        &specs::stack("shop", &[&specs::with_image(&migration, "2"), &specs::with_image(&web, "2")]),
+    );
+    world.wait_running(ONE_SHOT, 1);
+    stacks::roll_back(&mut world, None).unwrap();
+    exit_next_task(&mut world, Duration::ZERO, 1);
+    world.exit_first_task("shop_web", 1);
+    world.run_for(PAST_MONITOR_PERIOD);
+    world.wait_running("shop_web", 1);
+}
+
+#[test]
 fn a_stack_rollback_does_not_run_a_removed_migration_again() {
     let mut world = TestWorld::with_agents(953, 1, 1);
     let (migration, mut web) = (spec(RestartCondition::None), specs::service("shop_web", 1));

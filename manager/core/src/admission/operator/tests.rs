@@ -43,7 +43,7 @@ impl Accounts {
             is_outdated: &|_| false,
             programs_on_port: &|_| Vec::new(),
             has_started: &|_| true,
-            has_health_check: &|_| false,
+            task_status: &|_| None,
             volume_reports: &ObservedVolumes::default(),
             raft_status: &RaftStatus::default(),
             claims: &PendingClaims::default(),

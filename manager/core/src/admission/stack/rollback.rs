@@ -11,7 +11,7 @@ use super::trial::has_failed_permanently;
 use super::trial::{DeploymentBuilder, FinishOptions};
 use crate::admission::{Admission, AdmissionDecision, Command, CommandSubject};
 use crate::orchestrator::{TaskRun, has_completed, rollback_repeats_work};
-use crate::store::{Action, Store};
+use crate::store::Action;
 use crate::views::{ApiError, DeploymentView, lookup};
 
 const MAX_WARNINGS_IN_STATUS: usize = 4;
@@ -130,7 +130,7 @@ impl DeploymentBuilder<'_, '_> {
         self.admission.check_scope(|check| check.check_revision(&self.stack, old))?;
         self.is_rollback = true;
         let mut services: Vec<ServiceSpec> =
-            old.services.values().map(|spec| restored_spec(spec, old, &self.store)).collect();
+            old.services.values().map(|spec| restored_spec(spec, old, self.admission)).collect();
         if trigger == Trigger::Failure {
             self.keep_access_rules(to, &mut services);
         }
@@ -167,7 +167,8 @@ impl DeploymentBuilder<'_, '_> {
 ///
 /// A one-shot service keeps its current spec: migrations of an older version may reject the newer database. A rollback
 /// starts no service, and stops only a one-shot service that would keep retrying the abandoned version.
-fn restored_spec(old: &ServiceSpec, revision: &StackRevision, store: &Store) -> ServiceSpec {
+fn restored_spec(old: &ServiceSpec, revision: &StackRevision, admission: &Admission<'_>) -> ServiceSpec {
+    let store = admission.store;
     let Some(service) = store.service_by_name(&old.name) else {
         // The service was removed after that revision. A one-shot service has already run, so it is restored stopped.
         let stopped = old.schedule.is_none() && old.is_declared_one_shot(revision.services.values());
@@ -182,7 +183,8 @@ fn restored_spec(old: &ServiceSpec, revision: &StackRevision, store: &Store) -> 
     }
     let is_first_try = |task: &Task| {
         let was_started = task.is_live() && task.desired == DesiredState::Running && task.node.is_some();
-        was_started && task.revision == service.revision && task.restarts == 0
+        let in_place = (admission.task_status)(task).and_then(|it| it.restarts).map_or(0, |it| it.count);
+        was_started && task.revision == service.revision && task.restarts == 0 && in_place == 0
     };
     let stops = old.task != service.spec.task
         && !tasks().any(is_first_try)

@@ -284,7 +284,7 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
             is_outdated,
             programs_on_port,
             has_started: self.admission.has_started,
-            has_health_check: self.admission.has_health_check,
+            task_status: self.admission.task_status,
             try_placement: self.admission.try_placement,
             volume_reports,
             raft_status,

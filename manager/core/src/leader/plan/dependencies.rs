@@ -260,9 +260,14 @@ pub(super) fn dependency_forcing_restart<'s>(service: &'s Service, store: &Store
 fn is_skipped_by_rollback(service: &Service, store: &Store) -> bool {
     stack_of(&service.spec.labels).and_then(|name| store.stack(name)).is_some_and(|stack| {
         let mut tasks = store.tasks_of_service(service.id);
+        // An attempt that was allowed to finish may fail, and is then retried without end.
+        let has_failed = service
+            .update
+            .as_ref()
+            .is_some_and(|it| it.state == UpdateState::Paused && it.started_at < stack.status.since);
         stack.current_revision().is_some_and(|revision| revision.rollback_to.is_some())
             && (service.created_at < stack.status.since || service.spec.stopped)
-            && tasks.all(|task| !task.is_live() && task.created_at < stack.status.since)
+            && (has_failed || tasks.all(|task| !task.is_live() && task.created_at < stack.status.since))
     })
 }
 

@@ -3,7 +3,7 @@
 //! A state from a cluster backup can name an owner that has since been replaced, e.g. by a failover to a warm copy. Only the nodes
 //! know that, from the epochs of the tasks that they ran.
 
-use swarm_model::ServiceSpec;
+use swarm_model::{NodeState, ServiceSpec};
 
 use super::PlanDraft;
 use crate::scheduler::reason::BlockReason;
@@ -20,7 +20,7 @@ pub(super) fn outdated_volume_reason(spec: &ServiceSpec, draft: &PlanDraft<'_>) 
             if volume.stale_copies.iter().any(|node| draft.observed.fleet.accepts_new_tasks(*node)) {
                 return Some(reason().into_transient());
             }
-            if volume.renewed_from.is_some() {
+            if volume.renewed_from.is_some_and(|node| draft.observed.fleet.state(node) != NodeState::Down) {
                 return Some(reason().suggest("to check whether its node is up", "swarmctl node ls"));
             }
         }

@@ -239,11 +239,8 @@ impl Store {
         volume.nodes.remove(&node);
         volume.stale_copies.remove(&node);
         volume.pending_trash.remove(&node);
-        if volume.renewed_from.take_if(|from| *from == node).is_some()
-            && let Some(schedule) = &mut volume.backups
-        {
-            // Backups of the empty volume must not push out those of its data.
-            schedule.first_backup = Some(FirstBackup::UnlessReplacing);
+        if volume.renewed_from == Some(node) {
+            finish_renewal(volume);
         }
         volume.host_path.take_if(|directory| directory.node == node);
         self.remove_if_deleted(&name);
@@ -392,7 +389,8 @@ impl Store {
             if is_unowned(volume) {
                 volume.owner = DataOwner { node: Some(node), epoch };
             }
-            (volume.owner_unverified, volume.renewed_from) = (false, None);
+            finish_renewal(volume);
+            volume.owner_unverified = false;
             volume.nodes.insert(node);
             // After the data was abandoned, a stale copy on the task's node becomes the volume and must not be deleted.
             volume.stale_copies.remove(&node);
@@ -443,6 +441,15 @@ impl Store {
             volume.nodes.extend(owners);
             self.tables.volumes.put(Arc::new(volume));
         }
+    }
+}
+
+fn finish_renewal(volume: &mut Volume) {
+    if volume.renewed_from.take().is_some()
+        && let Some(schedule) = &mut volume.backups
+    {
+        // Backups of the empty volume must not push out those of its data.
+        schedule.first_backup = Some(FirstBackup::UnlessReplacing);
     }
 }
 

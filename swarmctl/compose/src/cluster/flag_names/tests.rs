@@ -24,8 +24,16 @@ const OTHER_COMMANDS: &[&str] =
     &["cluster.rs", "file.rs", "image.rs", "move_volume.rs", "node.rs", "operator.rs"];
 
 /// The flags of `up`, and those with which an admin extends a scope.
-const KEPT_FLAGS: &[&str] =
-    &["--force-recreate", "--preview", "--pull", "--ttl", "--unmount-volume", "--route-host", "--stack"];
+const KEPT_FLAGS: &[&str] = &[
+    "--force-recreate",
+    "--no-recreate",
+    "--preview",
+    "--pull",
+    "--ttl",
+    "--unmount-volume",
+    "--route-host",
+    "--stack",
+];
 
 /// Parts of the texts that no deployment gets, or that are only inserted into a command.
 const KEPT_TEXTS: &[&str] = &[

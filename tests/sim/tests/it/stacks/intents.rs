@@ -159,3 +159,16 @@ fn no_start_leaves_a_service_stopped_that_still_waits_for_its_dependant() {
     world.set_stopped(DB, true);
     assert_eq!(effect(&mut world, request(&spec, |it| it.no_start = true), DB), (0, 0));
 }
+
+#[test]
+fn a_renewal_does_not_wait_for_a_node_that_has_just_died() {
+    let (mut world, mut spec) = (TestWorld::with_agents(1, 1, 3), shop());
+    spec.volumes[0].labels.set_anonymous_owner(Some(&DB.to_owned()));
+    spec.services[1].task.placement.constraints = vec![specs::constraint("node.role==worker")];
+    deploy_and_wait(&mut world, &spec);
+    let node = world.running(DB)[0].task.node.unwrap();
+    world.power_off(world.host_of(node));
+    world.command(renewal(&spec)).unwrap();
+    world.wait_running_elsewhere(DB, 1, node);
+    assert!(world.query(ListVolumes).unwrap()[0].volume.pending_trash.contains_key(&node));
+}

@@ -65,10 +65,9 @@ impl DeploymentBuilder<'_, '_> {
         let starts_replacing_unhealthy = !self.intent.no_recreate
             && other.keep_unhealthy
             && !wanted.task.container.keep_unhealthy
-            && self
-                .store
-                .tasks_of_service(current.id)
-                .any(|it| it.is_live() && (self.admission.has_health_check)(it));
+            && self.store.tasks_of_service(current.id).any(|it| {
+                it.is_live() && (self.admission.task_status)(it).is_some_and(|it| it.health.is_some())
+            });
         if deployed.restart != other.restart
             || deployed.container.keep_unhealthy != other.keep_unhealthy
             || starts_replacing_unhealthy

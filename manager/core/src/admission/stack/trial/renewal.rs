@@ -44,16 +44,23 @@ impl DeploymentBuilder<'_, '_> {
         }
         let removal = self.with_admission(|admission| RemoveVolume::new(name.clone()).admit(admission))?;
         let AdmissionDecision::Propose(removal) = removal else { return Ok(()) };
+        let mut change = StackChange::new(ChangeAction::Update, ResourceKind::Volume, name.clone());
+        change.fields.push(FieldChange::new("data", "present", "empty"));
         for action in removal.actions {
             if let Action::RemoveVolume { name, trash } = action {
+                let kept = trash.iter().filter(|it| !self.is_dry_run && !it.retention.is_zero());
+                change.fields.extend(kept.map(|it| FieldChange::new("undo-id", "", it.id.clone())));
                 self.add_action(Action::RenewVolume { name, trash }, &removal.subject)?;
             }
         }
-        let change = StackChange::new(ChangeAction::Update, ResourceKind::Volume, name.clone());
-        self.changes
-            .push(StackChange { fields: vec![FieldChange::new("data", "present", "empty")], ..change });
+        self.changes.push(change);
+        let backups = if volume.backups.is_some() {
+            ". Its backups stop while they would replace earlier ones"
+        } else {
+            ""
+        };
         self.warnings.push(format!(
-            "volume {name} starts empty. While swarmctl volume trash lists its data, this brings it back: swarmctl volume undo {name}"
+            "volume {name} starts empty, and a rollback does not bring its data back{backups}"
         ));
         Ok(())
     }
