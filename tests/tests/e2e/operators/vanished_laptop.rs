@@ -1,4 +1,4 @@
-//! Cuts the link for good at several points of each command that changes a stack.
+//! Cuts the link for good at several points of commands that change a stack, its data or the cluster.
 
 use std::time::Duration;
 
@@ -27,19 +27,44 @@ const COMMANDS: [(&str, &str, bool); 13] = [
     ("true", "swarmctl service update --force --wait-until ready shop_web", true),
 ];
 
-/// `SWARM_CUT_POINTS=all` tries every point of every command.
+const SPOIL: &str = "swarmctl exec shop_db sh -c 'echo spoilt >/data/row'";
+const DATA_COMMANDS: [(&str, &str, bool); 8] = [
+    (
+        "swarmctl volume export shop_data >data.tar",
+        "swarmctl volume backup shop_data --to $HOME/backups",
+        true,
+    ),
+    ("swarmctl compose stop", "swarmctl volume import --force shop_data data.tar", false),
+    ("swarmctl compose stop", "swarmctl volume restore --force shop_data --from $HOME/backups", false),
+    (SPOIL, "swarmctl stack restore shop --yes --allow-partial --from $HOME/backups", false),
+    ("V=3 swarmctl up --monitor", "swarmctl stack rollback shop", true),
+    ("true", "swarmctl node update --label-add disk=ssd node-1", true),
+    ("true", "swarmctl cluster update --trash-retention 48h", true),
+    ("true", "swarmctl volume create spare", true),
+];
+
 #[test]
 fn an_interrupted_command_loses_nothing_and_can_be_repeated() {
+    interrupt_each(&COMMANDS, &[2, 5, 9], 0);
+}
+
+#[test]
+fn an_interrupted_data_command_can_be_repeated_within_a_minute() {
+    interrupt_each(&DATA_COMMANDS, &[2, 7], 60);
+}
+
+/// `SWARM_CUT_POINTS=all` tries every point of every command.
+fn interrupt_each(commands: &[(&str, &str, bool)], points: &[u32], max_locked_seconds: u64) {
     let cluster = Cluster::start(1).with_busybox();
     let laptop = FarLaptop::connect(&cluster);
-    std::fs::write(laptop.home().join("compose.yaml"), PROJECT).unwrap();
+    std::fs::write(laptop.home().join("compose.yaml"), PROJECT).expect("the home directory exists");
     busybox_image("other:1").write(laptop.home());
-    laptop.ok("swarmctl up; swarmctl exec shop_db sh -c 'echo kept >/data/row'");
+    laptop.ok("mkdir backups; swarmctl up; swarmctl exec shop_db sh -c 'echo kept >/data/row'");
     laptop.set_round_trip(Duration::from_millis(10));
     let points =
-        if std::env::var_os("SWARM_CUT_POINTS").is_some() { (1..20).collect() } else { vec![2, 5, 9] };
+        if std::env::var_os("SWARM_CUT_POINTS").is_some() { (1..20).collect() } else { points.to_vec() };
     let read_row = "exec shop_db cat /data/row";
-    for (preparation, command, keeps_running) in COMMANDS {
+    for &(preparation, command, keeps_running) in commands {
         for &turns in &points {
             eprintln!("{command}, cut after {turns} exchanges");
             laptop.ok(preparation);
@@ -51,7 +76,10 @@ fn an_interrupted_command_loses_nothing_and_can_be_repeated() {
             }
             // No process may be left frozen.
             cluster.wait_output(1, "exec shop_db cat /proc/1/status", |it| !it.stdout.contains("(stopped)"));
-            laptop.ok(&format!("{command}; swarmctl up"));
+            laptop.ok(&format!(
+                "end=$(($(date +%s) + {max_locked_seconds}))
+                until {command}; do [ $(date +%s) -lt $end ] || exit 1; sleep 1; done; swarmctl up"
+            ));
             assert_eq!(cluster.ctl_ok(read_row), "kept\n");
             if !is_cut {
                 break;
