@@ -3,34 +3,28 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::http::{Request, Response};
-use futures_util::future::BoxFuture;
-use futures_util::{FutureExt, TryFutureExt};
+use swarm_client::Api;
+use swarm_client::standalone::{is_standalone, newest_task};
 use swarm_model::{OperatorRole, STATE_FORMAT};
 use swarm_proto::v1;
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
-use tower::{BoxError, Service, ServiceExt};
+use tower::{BoxError, Service};
 
 use crate::catalog::Catalog;
 use crate::error::{Error, Result, none_if_not_found};
-use crate::standalone::{is_standalone, newest_task};
 
-/// The gRPC message size limit. It is high because a list response is one message, even in a large cluster.
-const MAX_MESSAGE_BYTES: usize = 256 << 20;
 const NODE_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 const REPORT_POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-type Reply = BoxFuture<'static, std::result::Result<Response<Body>, Status>>;
 
 /// A connection to the managers with a caller's identity.
 #[derive(Clone)]
 pub struct Cluster {
-    send_request: Arc<dyn Fn(Request<Body>) -> Reply + Send + Sync>,
+    api: Api,
     pub(crate) role: OperatorRole,
     pub(crate) is_restricted: bool,
     /// The node that `/info` describes, if the connection does not go to a node's local socket.
@@ -45,14 +39,6 @@ pub(crate) struct FullTask {
     pub spec: Arc<v1::TaskSpec>,
 }
 
-macro_rules! clients {
-    ($($name:ident: $module:ident::$client:ident,)*) => {$(
-        pub(crate) fn $name(&self) -> v1::$module::$client<Self> {
-            v1::$module::$client::new(self.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES)
-        }
-    )*};
-}
-
 impl Cluster {
     /// Wraps the `grpc` connection. `role` is the operator role that the managers grant to this connection.
     pub fn new<S>(grpc: S, role: OperatorRole) -> Self
@@ -60,16 +46,7 @@ impl Cluster {
         S: Service<Request<Body>, Response = Response<Body>, Error: Into<BoxError>, Future: Send>,
         S: Clone + Send + Sync + 'static,
     {
-        let send = move |request| {
-            grpc.clone().oneshot(request).map_err(|error| Status::from_error(error.into())).boxed()
-        };
-        Self {
-            send_request: Arc::new(send),
-            role,
-            is_restricted: false,
-            node_id: None,
-            has_node_scope: false,
-        }
+        Self { api: Api::new(grpc), role, is_restricted: false, node_id: None, has_node_scope: false }
     }
 
     /// Hides environment values, logging options and config contents.
@@ -112,23 +89,6 @@ impl Cluster {
                     .is_none_or(|task| task.node_id.is_empty() || self.sees_node(&task.node_id))
         });
         Ok(services)
-    }
-
-    clients! {
-        clusters: clusters_client::ClustersClient,
-        events: events_client::EventsClient,
-        files: files_client::FilesClient,
-        images: images_client::ImagesClient,
-        local: local_client::LocalClient,
-        logs: logs_client::LogsClient,
-        networks: networks_client::NetworksClient,
-        nodes: nodes_client::NodesClient,
-        registries: registries_client::RegistriesClient,
-        services: services_client::ServicesClient,
-        task_streams: task_streams_client::TaskStreamsClient,
-        tasks: tasks_client::TasksClient,
-        volumes: volumes_client::VolumesClient,
-        watch: watch_client::WatchClient,
     }
 
     pub(crate) async fn settings(&self) -> Result<v1::Cluster> {
@@ -295,16 +255,10 @@ impl Cluster {
     }
 }
 
-impl Service<Request<Body>> for Cluster {
-    type Response = Response<Body>;
-    type Error = Status;
-    type Future = Reply;
+impl std::ops::Deref for Cluster {
+    type Target = Api;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<std::result::Result<(), Status>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: Request<Body>) -> Reply {
-        (self.send_request)(request)
+    fn deref(&self) -> &Api {
+        &self.api
     }
 }

@@ -5,12 +5,13 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
+use swarm_client::ContainerState;
+use swarm_client::standalone::{is_auto_removed, is_standalone, never_started, newest_task, service_label};
 use swarm_model::Stack;
 use swarm_proto::v1;
 
 use crate::cluster::{Cluster, FullTask};
 use crate::error::{Error, Result, none_if_not_found};
-use crate::standalone::{is_auto_removed, is_standalone, never_started, newest_task, service_label};
 
 const NOT_STARTED_EXIT_CODE: i32 = 128;
 
@@ -20,39 +21,6 @@ pub struct Container {
     pub spec: Arc<v1::TaskSpec>,
     /// The container's task, or `None` for a container that was created but never started.
     pub task: Option<v1::Task>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ContainerState {
-    Created,
-    Running,
-    Restarting,
-    Exited,
-}
-
-impl ContainerState {
-    pub fn from_status(status: &v1::TaskStatus) -> Self {
-        match status.state() {
-            state if state >= v1::TaskState::Complete => Self::Exited,
-            _ if status.restarts.is_some_and(|restarts| restarts.is_waiting) => Self::Restarting,
-            v1::TaskState::Running => Self::Running,
-            v1::TaskState::Starting if status.pid != 0 => Self::Running,
-            _ => Self::Created,
-        }
-    }
-
-    pub fn is_up(self) -> bool {
-        matches!(self, Self::Running | Self::Restarting)
-    }
-
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Created => "created",
-            Self::Running => "running",
-            Self::Restarting => "restarting",
-            Self::Exited => "exited",
-        }
-    }
 }
 
 fn newest_run(tasks: &[v1::Task]) -> Option<&v1::Task> {
@@ -119,23 +87,20 @@ impl Container {
         is_auto_removed(&self.service)
     }
 
-    fn service_task(&self) -> Option<&v1::Task> {
-        self.task.as_ref().filter(|_| !self.is_standalone())
+    fn view(&self) -> swarm_client::Container<'_> {
+        swarm_client::Container::of_task(&self.service, self.task.as_ref())
     }
 
     pub fn id(&self) -> &str {
-        self.service_task().map_or(&self.service.id, |task| &task.id)
+        self.view().id()
     }
 
     pub fn name(&self) -> String {
-        match self.service_task() {
-            Some(task) => format!("{}.{}.{}", task.service_name, task.slot, task.id),
-            None => self.service.name().to_owned(),
-        }
+        self.view().docker_name()
     }
 
     pub fn created_at(&self) -> u64 {
-        self.service_task().map_or(self.service.meta, |task| task.meta).unwrap_or_default().created_at
+        self.view().service_task().map_or(self.service.meta, |task| task.meta).unwrap_or_default().created_at
     }
 
     pub fn container_spec(&self) -> &v1::ContainerSpec {
@@ -149,17 +114,17 @@ impl Container {
     }
 
     pub fn state(&self) -> ContainerState {
-        ContainerState::from_status(self.status())
+        self.view().state
     }
 
     /// A paused container's [`Self::state`] is running.
     pub fn is_paused(&self) -> bool {
-        self.state() == ContainerState::Running && self.status().is_paused
+        self.view().is_paused()
     }
 
     /// Returns the state as Docker names it.
     pub fn state_name(&self) -> &'static str {
-        if self.is_paused() { "paused" } else { self.state().name() }
+        self.view().state_name()
     }
 
     pub fn task_id(&self) -> &str {
@@ -234,7 +199,7 @@ impl Container {
     /// Returns the labels, including those that Swarm and Compose add. Traefik groups replicas by the Compose labels.
     pub fn labels(&self) -> BTreeMap<String, String> {
         let mut labels = self.container_spec().labels.clone();
-        let Some(task) = self.service_task() else { return labels };
+        let Some(task) = self.view().service_task() else { return labels };
         let mut add = |name: &str, value: &str| labels.insert(name.to_owned(), value.to_owned());
         add("com.docker.swarm.node.id", &task.node_id);
         add("com.docker.swarm.service.id", &task.service_id);

@@ -22,7 +22,6 @@ mod routes;
 mod server;
 mod service_as_sent;
 mod sessions;
-mod standalone;
 mod stored_image;
 mod summary;
 mod swarm_settings;
@@ -31,7 +30,6 @@ pub mod to_docker;
 mod watch;
 
 pub use cluster::Cluster;
-pub use container::ContainerState;
 pub use node_prune::{NodePruneError, prune_nodes};
 pub use server::Server;
 pub use summary::summarize;

@@ -1,27 +1,28 @@
 //! Watches containers for changes, without gaps when the leader changes.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use swarm_client::standalone::{is_standalone, never_started, newest_task};
+use swarm_client::watch::WatchOptions;
 use swarm_proto::v1;
 use swarm_proto::v1::watch_event::Event;
-use tokio::time::Instant;
-use tonic::Streaming;
+use tonic::Status;
 
 use crate::cluster::Cluster;
 use crate::container::Container;
 use crate::error::{Error, Result};
-use crate::standalone::{is_standalone, never_started, newest_task};
 
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 
 pub struct Watch {
     cluster: Cluster,
-    service_id: String,
-    events: Streaming<v1::WatchEvent>,
+    source: swarm_client::Watch,
+    /// The events of a batch apply one by one, so that a wait sees each state.
+    events: VecDeque<Event>,
     /// A container template without a task for each service, by service ID. New tasks are added to a copy of it.
     services: BTreeMap<String, Container>,
     pub containers: BTreeMap<String, Container>,
@@ -34,41 +35,31 @@ pub struct ContainerChange {
     pub after: Option<Container>,
 }
 
+fn is_unavailable(status: &Status) -> bool {
+    Error::from(status.clone()).status == StatusCode::SERVICE_UNAVAILABLE
+}
+
 /// Retries a call while no manager is available, for at most `RECONNECT_TIMEOUT`.
-pub async fn reconnect<T, F: Future<Output = Result<T>>>(call: impl Fn() -> F) -> Result<T> {
-    let deadline = Instant::now() + RECONNECT_TIMEOUT;
-    loop {
-        tokio::time::sleep(RECONNECT_DELAY).await;
-        match call().await {
-            Err(error) if error.status == StatusCode::SERVICE_UNAVAILABLE && Instant::now() < deadline => {}
-            result => return result,
-        }
-    }
+pub async fn reconnect<T, F: Future<Output = tonic::Result<T>>>(call: impl Fn() -> F) -> Result<T> {
+    tokio::time::sleep(RECONNECT_DELAY).await;
+    Ok(swarm_client::retry_for(RECONNECT_TIMEOUT, is_unavailable, call).await?)
 }
 
 impl Watch {
     /// Starts watching the containers of a service, or all containers if `service_id` is empty.
     pub async fn open(cluster: &Cluster, service_id: &str) -> Result<Self> {
-        let service_id = service_id.to_owned();
-        let request = v1::WatchRequest {
-            services: true,
-            tasks: true,
-            service_id: service_id.clone(),
+        let options = WatchOptions {
+            service_id: service_id.to_owned(),
+            needs_each_change: true,
+            open_timeout: Duration::ZERO,
+            reopen_timeout: RECONNECT_TIMEOUT,
+            may_retry: is_unavailable,
             ..Default::default()
         };
-        let events = cluster.watch().watch(request).await?.into_inner();
-        let (services, containers, changes) = Default::default();
-        let mut watch = Self { cluster: cluster.clone(), service_id, events, services, containers, changes };
-        let mut tasks = Vec::new();
-        loop {
-            let message = watch.events.message().await?;
-            match message.ok_or_else(|| Error::unavailable("the manager closed the connection"))?.event {
-                Some(Event::Synced(_)) => break,
-                Some(Event::Task(task)) => tasks.push(task),
-                event => event.into_iter().for_each(|event| watch.apply(event)),
-            }
-        }
-        tasks.into_iter().for_each(|task| watch.set_task(task));
+        let source = swarm_client::Watch::open(cluster, options).await?;
+        let (services, containers, events, changes) = Default::default();
+        let mut watch = Self { cluster: cluster.clone(), source, events, services, containers, changes };
+        watch.source.state_as_events().into_iter().for_each(|event| watch.apply(event));
         watch.changes = VecDeque::new();
         Ok(watch)
     }
@@ -78,9 +69,9 @@ impl Watch {
             if let Some(change) = self.changes.pop_front() {
                 return Ok(change);
             }
-            match self.events.message().await {
-                Ok(Some(message)) => message.event.into_iter().for_each(|event| self.apply(event)),
-                Ok(None) | Err(_) => self.reopen().await?,
+            match self.events.pop_front() {
+                Some(event) => self.apply(event),
+                None => self.events = self.source.next().await?.into(),
             }
         }
     }
@@ -95,20 +86,6 @@ impl Watch {
             self.next().await?;
         }
         Ok(self.containers.get(id).cloned())
-    }
-
-    async fn reopen(&mut self) -> Result<()> {
-        let (cluster, service_id) = (&self.cluster, &self.service_id);
-        let new = reconnect(|| Self::open(cluster, service_id)).await?;
-        let mut old = std::mem::replace(self, new).containers;
-        for id in old.keys().chain(self.containers.keys()).cloned().collect::<BTreeSet<_>>() {
-            let before = old.remove(&id);
-            if let Some((before, after)) = before.as_ref().zip(self.containers.get_mut(&id)) {
-                keep_known_status(before, after);
-            }
-            self.changes.push_back(ContainerChange { before, after: self.containers.get(&id).cloned() });
-        }
-        Ok(())
     }
 
     fn apply(&mut self, event: Event) {
@@ -128,7 +105,7 @@ impl Watch {
                     self.containers.remove(&id).map(|it| ContainerChange { before: Some(it), after: None }),
                 );
             }
-            Event::Node(_) | Event::RemovedNodeId(_) | Event::Synced(_) | Event::BatchEnd(_) => {}
+            Event::Node(_) | Event::RemovedNodeId(_) | Event::Synced(_) | Event::Batch(_) => {}
         }
     }
 

@@ -104,6 +104,7 @@ impl Operations {
         macro_rules! add {
             ($($module:ident::$server:ident($calls:expr);)*) => {$(
                 let service = v1::$module::$server::new($calls)
+                    .send_compressed(tonic::codec::CompressionEncoding::Gzip)
                     .max_decoding_message_size(max_message_bytes(v1::$module::SERVICE_NAME));
                 routes.add_service(GuardedService::new(ForwardingService::new(service, forward.clone()), gate.clone()));
             )*};

@@ -12,13 +12,17 @@ pub mod route_auth;
 pub mod route_urls;
 mod task_status;
 
+use std::ops::Range;
 use std::pin::Pin;
 use std::time::{Duration, Instant};
 
+use futures_util::StreamExt;
 use futures_util::future::join_all;
-use futures_util::{Stream, StreamExt};
+use futures_util::stream::{self, BoxStream};
+use swarm_client::watch::{Watch, WatchOptions};
 use swarm_model::ReadinessPolicy;
 use swarm_proto::v1;
+use swarm_proto::v1::watch_event::Event;
 use tokio::time::Interval;
 use tokio_stream::StreamMap;
 
@@ -145,24 +149,18 @@ pub struct WaitSubject {
     pub details_command: String,
 }
 
-/// A stream of watch events. A `None` item marks the end of the watch.
-type Events = Pin<Box<dyn Stream<Item = Option<v1::WatchEvent>> + Send>>;
-
-type OpenedWatch = std::result::Result<tonic::Response<tonic::Streaming<v1::WatchEvent>>, tonic::Status>;
-
-async fn open_watch(client: &Client, service_id: String) -> OpenedWatch {
-    let request = v1::WatchRequest { services: true, tasks: true, service_id, ..Default::default() };
-    client.retry(|| async { client.watch().watch(request.clone()).await }).await
-}
+/// The changes of a watch, each with whether the watch is current afterwards.
+type Changes = BoxStream<'static, (tonic::Result<Vec<Event>>, bool)>;
 
 /// Watches services and draws their progress. The caller decides when to stop.
-pub struct ProgressWatcher<'a> {
-    client: &'a Client,
+pub struct ProgressWatcher {
     goal: Goal,
     subject: WaitSubject,
     services: Vec<ServiceProgress>,
-    /// The event streams, keyed by the service's index in `services`.
-    events: StreamMap<usize, Events>,
+    /// The watches, keyed by the indices of their services in `services`.
+    changes: StreamMap<Range<usize>, Changes>,
+    /// The watches that are reconnecting.
+    interrupted: Vec<Range<usize>>,
     display: ProgressDisplay,
     started_at: Instant,
     deadline: Instant,
@@ -171,14 +169,40 @@ pub struct ProgressWatcher<'a> {
     ctrl_c: Pin<Box<dyn Future<Output = ()> + Send>>,
 }
 
-impl<'a> ProgressWatcher<'a> {
+impl ProgressWatcher {
     pub async fn start(
-        client: &'a Client,
+        client: &Client,
         services: Vec<v1::Service>,
         goal: Goal,
         subject: WaitSubject,
         args: &WaitArgs,
     ) -> Result<Self> {
+        let mut watcher = Self::new(services, goal, subject, args);
+        let open = |it: &ServiceProgress| {
+            let service_id = it.service.id.clone();
+            Watch::open(client, WatchOptions { service_id, needs_each_change: true, ..Default::default() })
+        };
+        for (index, watch) in join_all(watcher.services.iter().map(open)).await.into_iter().enumerate() {
+            match watch {
+                Ok(watch) => watcher.add_watch(index..index + 1, watch)?,
+                Err(status) => watcher.apply(index..index + 1, Err(status))?,
+            }
+        }
+        Ok(watcher)
+    }
+
+    /// Follows the updates of some of the services that `watch` covers.
+    pub fn of_updates(
+        watch: Watch,
+        services: Vec<v1::Service>,
+        subject: WaitSubject,
+        args: &WaitArgs,
+    ) -> Result<Self> {
+        let mut watcher = Self::new(services, Goal::Updated, subject, args);
+        watcher.add_watch(0..watcher.services.len(), watch).map(|()| watcher)
+    }
+
+    fn new(services: Vec<v1::Service>, goal: Goal, subject: WaitSubject, args: &WaitArgs) -> Self {
         let started_at = Instant::now();
         // Without --timeout, wait past the readiness deadline, at which the managers decide the result.
         let deadline = services.iter().map(readiness::timeout).max().filter(|_| !goal.stops_tasks());
@@ -186,45 +210,42 @@ impl<'a> ProgressWatcher<'a> {
             Some(deadline) => args.timeout.max(deadline + DEADLINE_MARGIN),
             None => args.timeout,
         };
-        let mut watcher = Self {
-            client,
+        Self {
             goal,
             subject,
             services: services.into_iter().map(ServiceProgress::new).collect(),
-            events: StreamMap::new(),
+            changes: StreamMap::new(),
+            interrupted: Vec::new(),
             display: ProgressDisplay::new(args.quiet),
             started_at,
             deadline: started_at + timeout,
             settle_time: SETTLE_TIME,
             redraw_ticks: tokio::time::interval(REDRAW_INTERVAL),
             ctrl_c: Box::pin(wait_for_ctrl_c()),
-        };
-        let watches =
-            join_all(watcher.services.iter().map(|it| open_watch(client, it.service.id.clone()))).await;
-        watches.into_iter().enumerate().try_for_each(|(index, watch)| watcher.add_watch(index, watch))?;
-        Ok(watcher)
+        }
     }
 
     pub fn set_settle_time(&mut self, time: Duration) {
         self.settle_time = time;
     }
 
-    /// Waits for the next change or redraw, once the initial state has arrived. Fails on a timeout or Ctrl-C.
+    /// Waits for the next change or redraw, and until all watches are current. Fails on a timeout or Ctrl-C.
     pub async fn next(&mut self) -> Result<()> {
         loop {
             let settles_at = self.settles_at().filter(|at| *at > Instant::now());
             let mut draws = self.services.len() <= MAX_INSTANTLY_DRAWN;
             tokio::select! {
-                Some((number, event)) = self.events.next() => match event {
-                    Some(event) => self.services[number].apply(event, Instant::now()),
-                    // The leader changed or this client fell behind, so restart the watch.
-                    None => {
-                        tokio::time::sleep(REDRAW_INTERVAL).await;
-                        self.services[number] = ServiceProgress::new(self.services[number].service.clone());
-                        let watch = open_watch(self.client, self.services[number].service.id.clone()).await;
-                        self.add_watch(number, watch)?;
+                Some((indices, (events, is_current))) = self.changes.next() => {
+                    // The time without a watch must not count as monitored.
+                    if self.interrupted.contains(&indices) {
+                        for progress in &mut self.services[indices.clone()] {
+                            progress.restart_timers(Instant::now());
+                        }
                     }
-                },
+                    self.interrupted.retain(|it| *it != indices);
+                    self.interrupted.extend((events.is_ok() && !is_current).then(|| indices.clone()));
+                    self.apply(indices, events)?;
+                }
                 _ = self.redraw_ticks.tick() => draws = true,
                 () = tokio::time::sleep_until(settles_at.unwrap_or(self.deadline).into()), if settles_at.is_some() => {}
                 () = tokio::time::sleep_until(self.deadline.into()) => return Err(self.timeout_failure()),
@@ -233,17 +254,13 @@ impl<'a> ProgressWatcher<'a> {
                     return Err(failure.hint(&self.subject.details_command));
                 }
             }
-            if self.has_initial_state() {
+            if self.interrupted.is_empty() {
                 if draws {
                     self.draw();
                 }
                 return Ok(());
             }
         }
-    }
-
-    fn has_initial_state(&self) -> bool {
-        self.services.iter().all(|progress| progress.has_initial_state)
     }
 
     fn draw(&mut self) {
@@ -290,21 +307,29 @@ impl<'a> ProgressWatcher<'a> {
         eprintln!("{notice}");
     }
 
-    fn add_watch(&mut self, index: usize, watch: OpenedWatch) -> Result<()> {
-        match watch {
-            Ok(events) => {
-                let end = futures_util::stream::once(std::future::ready(None));
-                let events = events.into_inner().map(std::result::Result::ok).chain(end);
-                self.events.insert(index, Box::pin(events));
-                Ok(())
-            }
+    fn add_watch(&mut self, indices: Range<usize>, watch: Watch) -> Result<()> {
+        let ids = self.services[indices.clone()].iter().map(|it| &it.service.id);
+        let mut events = watch.state_as_events();
+        events
+            .extend(ids.filter(|id| !watch.services.contains_key(*id)).cloned().map(Event::RemovedServiceId));
+        let changes =
+            stream::unfold(watch, |mut it| async { Some(((it.next().await, it.is_current()), it)) });
+        self.changes.insert(indices.clone(), changes.boxed());
+        self.apply(indices, Ok(events))
+    }
+
+    fn apply(&mut self, indices: Range<usize>, events: tonic::Result<Vec<Event>>) -> Result<()> {
+        let (services, now) = (self.services[indices.clone()].iter_mut(), Instant::now());
+        match events {
+            Ok(events) => services.for_each(|it| events.iter().for_each(|event| it.apply(event, now))),
             // The service and its tasks were removed before the watch started.
             Err(status) if self.goal == Goal::Removed && status.code() == tonic::Code::NotFound => {
-                self.services[index].mark_removed();
-                Ok(())
+                services.for_each(ServiceProgress::mark_removed);
+                self.changes.remove(&indices);
             }
-            Err(status) => Err(status.into()),
+            Err(status) => return Err(status.into()),
         }
+        Ok(())
     }
 
     /// Ends the display, and prints a summary if only one service was watched.
@@ -315,7 +340,7 @@ impl<'a> ProgressWatcher<'a> {
     }
 
     pub fn finish(mut self) {
-        if self.services.len() > MAX_INSTANTLY_DRAWN && self.has_initial_state() {
+        if self.services.len() > MAX_INSTANTLY_DRAWN && self.interrupted.is_empty() {
             self.draw();
         }
         self.display.finish();

@@ -5,7 +5,8 @@ pub mod reruns;
 pub mod restart;
 pub mod stop_timeout;
 
-use swarm_model::{Id, STATE_FORMAT};
+use swarm_client::control::Edited;
+use swarm_model::Id;
 use swarm_proto::v1;
 
 use crate::cli::WaitArgs;
@@ -19,11 +20,8 @@ use crate::progress::route_auth::require_auth_services;
 use crate::progress::route_urls::RouteUrls;
 use crate::progress::{self, Goal};
 
-/// The maximum number of attempts at an update that conflicts with concurrent changes to the service.
-const MAX_UPDATE_ATTEMPTS: u32 = 5;
-
 pub async fn get(client: &Client, name: &str) -> Result<v1::Service> {
-    Ok(client.services().get(v1::GetServiceRequest { service: name.to_owned() }).await?.into_inner())
+    Ok(swarm_client::control::get(client, name).await?)
 }
 
 /// Creates a service and prints the managers' warnings to stderr.
@@ -55,44 +53,34 @@ pub async fn edit_spec_with_mode(
     mut edit: impl FnMut(&mut v1::ServiceSpec),
     at_once: bool,
 ) -> Result<v1::Service> {
-    let mut attempt = 0;
-    loop {
-        attempt += 1;
-        let service = get(client, name).await?;
-        let mut spec = service.spec.clone().unwrap_or_default();
+    let change = |stored: v1::ServiceSpec| {
+        let mut spec = stored.clone();
         edit(&mut spec);
-        load_policy::check(&spec).map_err(Failure::usage)?;
-        older_managers::adapt_service(client, &mut spec, service.spec.as_ref()).await?;
-        older_managers::check_service(client, &spec).await?;
-        let version = service.meta.map_or(0, |meta| meta.version);
-        let request = v1::UpdateServiceRequest {
-            service_id: service.id,
-            version,
-            spec: Some(spec),
-            knows_format: STATE_FORMAT,
-            at_once,
-        };
-        match client.services().update(request).await {
-            Ok(response) => {
-                let response = response.into_inner();
-                response.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-                return response.service.ok_or_else(Failure::missing_service);
-            }
-            Err(status) if status.code() == tonic::Code::Aborted && attempt < MAX_UPDATE_ATTEMPTS => {}
-            Err(status) => return Err(status.into()),
+        async move {
+            load_policy::check(&spec).map_err(Failure::usage)?;
+            older_managers::adapt_service(client, &mut spec, Some(&stored)).await?;
+            older_managers::check_service(client, &spec).await.map(|()| spec)
         }
-    }
+    };
+    swarm_client::control::try_edit(client, get(client, name).await?, at_once, change)
+        .await
+        .map(print_warnings)
+}
+
+pub fn print_warnings(edited: Edited) -> v1::Service {
+    edited.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    edited.service
 }
 
 pub async fn wake(client: &Client, name: &str) -> Result<v1::Service> {
-    Ok(client.services().wake(v1::GetServiceRequest { service: name.to_owned() }).await?.into_inner())
+    Ok(swarm_client::control::wake(client, name).await?)
 }
 
 /// Wakes the asleep services that `spec` depends on, and waits until they run.
 pub async fn wake_dependencies(client: &Client, spec: &v1::ServiceSpec, wait: &WaitArgs) -> Result<()> {
     let mut woken = Vec::new();
     for dependency in &spec.depends_on {
-        if get(client, &dependency.service).await.is_ok_and(|service| service.asleep) {
+        if get(client, &dependency.service).await.is_ok_and(|service| service.is_asleep()) {
             woken.push(wake(client, &dependency.service).await?);
         }
     }
@@ -125,9 +113,9 @@ pub async fn follow_until(
     if wait.detach {
         return Ok(());
     }
-    if let Some(spec) = service.spec.as_ref().filter(|spec| spec.stopped && goal != Goal::Removed) {
+    if service.is_stopped() && goal != Goal::Removed {
         if !wait.quiet {
-            eprintln!("{0} is stopped; to run it: swarmctl start {0}", spec.name);
+            eprintln!("{0} is stopped; to run it: swarmctl start {0}", service.name());
         }
         return Ok(());
     }

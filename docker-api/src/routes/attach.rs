@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use bytes::BytesMut;
+use swarm_client::ContainerState;
 use swarm_proto::task_stream::CHUNK_BYTES;
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
@@ -18,7 +19,7 @@ use super::detach_keys::DetachKeys;
 use super::earlier_runs;
 use super::logs::replay;
 use crate::call::ApiCall;
-use crate::container::{Container, ContainerState};
+use crate::container::Container;
 use crate::error::{Error, Result};
 use crate::response::{Framing, Input, Output, Stream, empty, hijack};
 use crate::task_stream::{TaskSender, TaskStream};

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bollard_stubs::models as docker;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
+use swarm_client::ContainerState;
 use swarm_proto::v1;
 
 use super::archive::layer_bytes;
@@ -13,7 +14,7 @@ use super::create::referenced_containers;
 use super::storage::resolve_volumes;
 use crate::call::ApiCall;
 use crate::cluster::Cluster;
-use crate::container::{Container, ContainerState};
+use crate::container::Container;
 use crate::error::{Error, Result};
 use crate::filters::Filters;
 use crate::from_docker::{RunContext, RunRequest, is_covered_by, recreated_spec, sorted_map, str_or_empty};

@@ -9,6 +9,7 @@ mod tests;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
+use swarm_client::standalone::is_standalone;
 use swarm_model::Verb;
 use swarm_proto::v1;
 use swarm_proto::v1::subscribe_events_request::Begin;
@@ -22,7 +23,6 @@ use crate::cluster::Cluster;
 use crate::error::{Error, Result, none_if_not_found};
 use crate::filters::Filters;
 use crate::response::{self, JSON_CONTENT_TYPE, Output};
-use crate::standalone::is_standalone;
 use crate::to_docker::now_micros;
 use crate::watch::{ContainerChange, Watch, reconnect};
 
@@ -54,7 +54,7 @@ async fn subscribe_audit_log(
     cluster: &Cluster,
     start: Option<Begin>,
     follow: bool,
-) -> Result<Streaming<v1::Event>> {
+) -> tonic::Result<Streaming<v1::Event>> {
     let request = v1::SubscribeEventsRequest { begin: start, follow, kinds: audit::object_kinds() };
     Ok(cluster.events().subscribe(request).await?.into_inner())
 }

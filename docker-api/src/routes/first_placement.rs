@@ -5,15 +5,16 @@
 
 use std::time::Duration;
 
+use swarm_client::ContainerState;
+use swarm_client::standalone::newest_task;
 use swarm_model::SystemFields;
 use swarm_proto::v1;
 use tokio::time::Instant;
 
 use super::lifecycle::{PLACEMENT_TIMEOUT, edit_service};
 use crate::cluster::Cluster;
-use crate::container::{Container, ContainerState};
+use crate::container::Container;
 use crate::error::{Error, Result};
-use crate::standalone::newest_task;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 

@@ -4,6 +4,7 @@ use bollard_stubs::models as docker;
 use bytes::Bytes;
 use futures_util::{Stream, TryStreamExt, stream};
 use serde_json::json;
+use swarm_client::ContainerState;
 use swarm_proto::v1;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -13,7 +14,7 @@ use super::image_transfers::{progress_stream, requested_platform, tagged_name, u
 use super::live_changes::wait_for_report;
 use crate::call::ApiCall;
 use crate::cluster::Cluster;
-use crate::container::{Container, ContainerState};
+use crate::container::Container;
 use crate::error::{Error, Result};
 use crate::response::created;
 use crate::to_docker::{self, Catalog};

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use bollard_stubs::models as docker;
+use swarm_client::{ContainerState, control};
 use swarm_model::SystemFields;
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
@@ -17,7 +18,7 @@ use tokio::time::timeout;
 use super::{anonymous_volumes, archive};
 use crate::call::ApiCall;
 use crate::cluster::Cluster;
-use crate::container::{Container, ContainerState};
+use crate::container::Container;
 use crate::error::{Error, Result, none_if_not_found};
 use crate::from_docker::reject_if_set;
 use crate::response::{empty, json};
@@ -34,7 +35,6 @@ pub const OUTPUT_READ_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 /// How long a removal waits for the container's log streams. docker-py reads the logs only after the removal.
 const LOG_READ_TIMEOUT: Duration = Duration::from_secs(5);
 const KEEP_INTERVAL: Duration = Duration::from_secs(4);
-const MAX_UPDATE_ATTEMPTS: u32 = 5;
 
 pub async fn edit_service(cluster: &Cluster, id: &str, change: impl Fn(&mut v1::ServiceSpec)) -> Result<()> {
     let change = |spec: &mut v1::ServiceSpec| {
@@ -50,27 +50,16 @@ pub async fn try_edit_service(
     id: &str,
     change: impl Fn(&mut v1::ServiceSpec) -> Result<()>,
 ) -> Result<(v1::ServiceSpec, u64)> {
-    let mut attempts = 1;
-    loop {
-        let service = cluster.service(id).await?;
-        let before = service.spec.unwrap_or_default();
-        let mut spec = before.clone();
-        change(&mut spec)?;
-        match cluster.update_service(id, service.meta.unwrap_or_default().version, spec).await {
-            Err(status) if status.code() == tonic::Code::Aborted && attempts < MAX_UPDATE_ATTEMPTS => {
-                attempts += 1
-            }
-            result => {
-                return Ok((before, result?.service.and_then(|it| it.meta).unwrap_or_default().version));
-            }
-        }
-    }
+    let change = move |mut spec| std::future::ready(change(&mut spec).map(|()| spec));
+    let edited = control::try_edit(cluster, cluster.service(id).await?, false, change).await?;
+    Ok((edited.before, edited.service.meta.unwrap_or_default().version))
 }
 
 pub async fn start(call: ApiCall) -> Result {
     let container = Container::find(call.cluster(), &call.id).await?;
     reject_if_set(&[("--checkpoint", call.query_text("checkpoint").is_some_and(|it| !it.is_empty()))])?;
-    let is_wanted = container.service.spec.as_ref().is_some_and(|it| !it.stopped && !it.labels.is_held());
+    let is_wanted = !container.service.is_stopped()
+        && container.service.spec.as_ref().is_some_and(|it| !it.labels.is_held());
     let is_starting = container.task.is_some() && container.state() == ContainerState::Created && is_wanted;
     if container.state().is_up() || is_starting {
         return empty(StatusCode::NOT_MODIFIED);
@@ -86,12 +75,11 @@ pub async fn start(call: ApiCall) -> Result {
     let console = call.sessions().console(id);
     let _reading = console.output_reader_lock.read().await;
     let run_again = |spec: &mut v1::ServiceSpec| {
-        spec.stopped = false;
         spec.labels.set_held(false);
         super::first_placement::pin_to_node(spec);
         spec.task.get_or_insert_default().force_update += u64::from(container.task.is_some());
     };
-    edit_service(cluster, id, run_again).await?;
+    control::start(cluster, &container.service, run_again).await?;
     tokio::spawn(clean_up_after_exit(cluster.clone(), Arc::clone(call.sessions()), container.clone()));
     let is_new = |it: &Container| it.task_id() != container.task_id();
     let is_placed = |it: &Container| is_new(it) && it.status().state() >= v1::TaskState::Assigned;
@@ -106,7 +94,7 @@ pub async fn start(call: ApiCall) -> Result {
         if container.is_auto_removed() {
             none_if_not_found(cluster.remove_service(id).await)?;
         } else {
-            edit_service(cluster, id, |spec| spec.stopped = true).await?;
+            control::stop(cluster, &container.service).await?;
         }
         let status = watch.containers.get(id).unwrap_or(&container).status();
         return Err(Error::failed(format!(
@@ -225,7 +213,7 @@ async fn terminate(cluster: &Cluster, container: &Container, options: StopOption
         grace.is_zero() && !has_restart_policy(container) && container.state() == ContainerState::Running;
     if container.is_standalone() && !is_plain_kill {
         options.send(cluster, container).await?;
-        edit_service(cluster, container.id(), |spec| spec.stopped = true).await?;
+        control::stop(cluster, &container.service).await?;
     } else if !grace.is_zero() {
         match send_signal(cluster, container, options.signal).await {
             // An older agent needs the signal's name.
@@ -331,7 +319,7 @@ pub async fn prune(call: ApiCall) -> Result {
     let until = filters.until_micros()?;
     let (mut deleted, mut reclaimed_bytes) = (Vec::new(), 0u64);
     for container in Container::list(call.cluster(), |state| !state.is_up()).await? {
-        let is_stopped = container.service.spec.as_ref().is_some_and(|spec| spec.stopped);
+        let is_stopped = container.service.is_stopped();
         let is_finished =
             is_stopped || container.state() == ContainerState::Exited && !has_restart_policy(&container);
         let is_old = container.created_at() < until;

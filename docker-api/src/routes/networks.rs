@@ -6,17 +6,18 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use bollard_stubs::models as docker;
 use serde_json::Value;
+use swarm_client::ContainerState;
+use swarm_client::standalone::is_standalone;
 use swarm_proto::v1;
 use tokio::time::Instant;
 use tonic::Code;
 
 use crate::call::ApiCall;
 use crate::cluster::Cluster;
-use crate::container::{Container, ContainerState};
+use crate::container::Container;
 use crate::error::{Error, Result, none_if_not_found};
 use crate::from_docker::{self, str_or_empty};
 use crate::response::{created, empty, json};
-use crate::standalone::is_standalone;
 use crate::to_docker::{self, BRIDGE_NETWORK, HOST_NETWORK, NONE_NETWORK};
 
 /// How long to wait for the tasks of removed services to stop. `docker stack rm` removes networks right after services.

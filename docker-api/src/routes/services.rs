@@ -3,6 +3,7 @@
 use axum::http::StatusCode;
 use bollard_stubs::models as docker;
 use serde_json::{Value, json};
+use swarm_client::standalone::is_standalone;
 use swarm_proto::v1;
 
 use super::{older_nodes, registry_auth, storage, volume_labels};
@@ -13,7 +14,6 @@ use crate::response::{created, empty, json};
 use crate::service_as_sent::{
     Conversion, insert_defaults, items, read_back, set_if_absent, show_outdated_digest,
 };
-use crate::standalone::is_standalone;
 use crate::to_docker::Catalog;
 use crate::{from_docker, lazy_image, to_docker};
 
@@ -159,13 +159,13 @@ pub async fn update(call: ApiCall) -> Result {
     let (service, catalog) = tokio::try_join!(cluster.service(&call.id), cluster.catalog())?;
     let warnings = match call.query_text("rollback") {
         None | Some("none") => {
-            let current = service.spec.unwrap_or_default();
+            let (is_stopped, current) = (service.is_stopped(), service.spec.unwrap_or_default());
             let (spec, mut warnings) = convert(&call, sent, &current, &catalog).await?;
             check_identity(&spec, &current)?;
             let name = &current.name;
             warnings.extend(registry_auth::store_from_header(&call).await?);
             warnings.extend(
-                current.stopped.then(|| format!("service {name} is stopped; run `swarmctl start {name}`")),
+                is_stopped.then(|| format!("service {name} is stopped; run `swarmctl start {name}`")),
             );
             let response =
                 lazy_image::update_service(cluster, &service.id, version, spec, call.version).await?;

@@ -3,12 +3,13 @@
 use std::collections::HashMap;
 
 use bollard_stubs::models as docker;
+use swarm_client::ContainerState;
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 use swarm_proto::v1::from_task::Message as Received;
 
 use crate::call::ApiCall;
-use crate::container::{Container, ContainerState};
+use crate::container::Container;
 use crate::error::{Error, Result};
 use crate::response::{JSON_CONTENT_TYPE, json, stream};
 use crate::task_stream::TaskStream;

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use swarm_client::standalone::service_label;
 use swarm_model::Stack;
 use swarm_proto::v1;
 use swarm_proto::v1::mount::Kind;
@@ -10,7 +11,6 @@ use super::volumes::find_settled;
 use crate::cluster::Cluster;
 use crate::error::{Error, Result};
 use crate::from_docker::apply_driver_options;
-use crate::standalone::service_label;
 
 /// Docker Compose sets this label on every container to the project's directory on the client.
 const PROJECT_DIRECTORY_LABEL: &str = "com.docker.compose.project.working_dir";

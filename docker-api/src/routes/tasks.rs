@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
+use swarm_client::standalone::is_standalone;
 use swarm_proto::v1;
 
 use super::services::{mode_name, spec_json};
@@ -12,7 +13,6 @@ use crate::container::Container;
 use crate::error::Result;
 use crate::response::json;
 use crate::service_as_sent::take;
-use crate::standalone::is_standalone;
 use crate::to_docker::{self, Catalog};
 
 #[rustfmt::skip]

@@ -7,6 +7,7 @@ use std::net::Ipv4Addr;
 
 use bollard_stubs::models as docker;
 use serde_json::{Value, json};
+use swarm_client::ContainerState;
 use swarm_model::embed_in_ipv6;
 use swarm_proto::v1;
 
@@ -15,7 +16,7 @@ use super::str_or_empty;
 use super::{
     BRIDGE_NETWORK, Catalog, familiar_name, format_time, mount, non_default, now_micros, to_seconds,
 };
-use crate::container::{Container, ContainerState};
+use crate::container::Container;
 
 pub const ZERO_TIME: &str = "0001-01-01T00:00:00Z";
 

@@ -170,6 +170,10 @@ pub fn split_principal<T>(request: tonic::Request<T>) -> Result<(Principal, T), 
     Ok((principal(&request)?, request.into_inner()))
 }
 
+pub fn is_read_only(extensions: &http::Extensions) -> bool {
+    matches!(extensions.get::<Caller>(), Some(Caller::Operator(it)) if it.role == OperatorRole::ReadOnly)
+}
+
 /// Returns the calling operator, or PERMISSION_DENIED. A call never acts as [`Principal::Manager`].
 pub fn principal<T>(request: &tonic::Request<T>) -> Result<Principal, Status> {
     let actor = request.extensions().get::<Actor>().cloned();
@@ -225,10 +229,11 @@ where
         if let Err(status) = self.authorizer.authorize(&mut request) {
             return ready(Ok(status.into_http())).boxed();
         }
-        let caller = request.extensions().get::<Caller>();
-        if !matches!(caller, Some(Caller::Operator(it)) if it.role == OperatorRole::ReadOnly) {
+        if !is_read_only(request.extensions()) {
             return self.service.call(request).boxed();
         }
+        // Redaction cannot read compressed messages, here or on a follower that has forwarded the call.
+        request.headers_mut().remove("grpc-accept-encoding");
         let rewrite = redaction::rewrite_for(operation_name(request.uri().path()));
         self.service.call(request).map_ok(move |it| redaction::redact_response(it, rewrite)).boxed()
     }

@@ -45,7 +45,7 @@ const CALLER_HEADER: &str = "swarm-caller";
 
 /// Marks a call that was already forwarded, so that it is not forwarded again.
 #[derive(Debug, Clone, Copy)]
-struct ForwardedMarker;
+pub struct ForwardedMarker;
 
 #[derive(Clone)]
 pub struct LeaderForwarder {

@@ -143,10 +143,19 @@ status_fields! {
 
 impl Redact for v1::WatchEvent {
     fn redact(&mut self) {
+        use v1::watch_event::Event;
         match &mut self.event {
-            Some(v1::watch_event::Event::Service(service)) => service.redact(),
-            Some(v1::watch_event::Event::Task(task)) => task.redact(),
-            _ => {}
+            Some(Event::Service(service)) => service.redact(),
+            Some(Event::Task(task)) => task.redact(),
+            Some(Event::Batch(batch)) => batch.events.redact(),
+            Some(
+                Event::RemovedServiceId(_)
+                | Event::RemovedTaskId(_)
+                | Event::RemovedNodeId(_)
+                | Event::Node(_)
+                | Event::Synced(_),
+            )
+            | None => {}
         }
     }
 }
@@ -200,6 +209,19 @@ mod tests {
                 assert_eq!(text, expected);
             }
         }
+    }
+
+    #[test]
+    fn the_events_in_a_batch_are_redacted() {
+        use v1::watch_event::Event;
+        let message = |event| v1::WatchEvent { index: 1, event: Some(event) };
+        let encoded = |error: &str| {
+            let status = Some(v1::TaskStatus { error: error.to_owned(), ..Default::default() });
+            let events = vec![message(Event::Task(v1::Task { status, ..Default::default() }))];
+            message(Event::Batch(v1::WatchBatch { events, is_partial: false })).encode_to_vec()
+        };
+        let redacted = rewrite_for("Watch/Watch").unwrap()(encoded("not healthy within 1s: hunter2").into());
+        assert_eq!(redacted.unwrap(), encoded("not healthy within 1s"));
     }
 
     /// If this fails, build the new status text with `ProbeFailure::encode`.

@@ -28,11 +28,24 @@ impl wire::Service {
     pub fn current_lifecycle(&self) -> Lifecycle {
         read(self.lifecycle, self.spec.as_ref().is_some_and(|spec| spec.stopped), self.asleep)
     }
+
+    pub fn is_stopped(&self) -> bool {
+        self.current_lifecycle() == Lifecycle::Stopped
+    }
+
+    /// Also true while a hold or an expiry takes precedence in the lifecycle.
+    pub fn is_asleep(&self) -> bool {
+        self.asleep
+    }
 }
 
 impl wire::ServiceSummary {
     pub fn current_lifecycle(&self) -> Lifecycle {
         read(self.lifecycle, false, self.asleep)
+    }
+
+    pub fn is_asleep(&self) -> bool {
+        self.current_lifecycle() == Lifecycle::Asleep
     }
 }
 

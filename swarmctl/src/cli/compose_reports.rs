@@ -41,6 +41,12 @@ pub enum ContainerStatus {
     Dead,
 }
 
+impl ContainerStatus {
+    pub fn has_name(self, name: &str) -> bool {
+        Self::from_str(name, false) == Ok(self)
+    }
+}
+
 #[derive(Debug, Default, Args)]
 pub struct ComposeLogsArgs {
     /// Services to show [default: all services]

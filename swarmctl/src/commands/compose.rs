@@ -18,10 +18,11 @@ mod watch;
 
 use std::process::ExitCode;
 
+use swarm_client::container::is_one_off;
+
 use crate::cli::compose_mode::COMPOSE_VERSION;
 use crate::cli::{ComposeArgs, ComposeCommand, ComposeVersionArgs, ProjectArgs};
 use crate::connection::client::Client;
-use crate::containers::is_one_off;
 use crate::failure::{Failure, Result};
 use crate::services::control::MixedDataPolicy;
 
@@ -107,7 +108,7 @@ async fn dry_run(client: &Client, project: &ProjectArgs, command: &ComposeComman
     }
     let deployed = deployed::DeployedServices::find(client, &selection, services).await?;
     for container in deployed.containers().iter().filter(|it| !is_one_off(it.service)) {
-        eprintln!("dry run: would {verb} {} ({})", container.name(), container.status.name());
+        eprintln!("dry run: would {verb} {} ({})", container.name(), container.state_name());
     }
     Ok(())
 }

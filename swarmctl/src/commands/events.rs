@@ -1,13 +1,14 @@
 //! `events`: the audit log of changes and task events.
 
 use serde_json::Value;
+use swarm_client::is_transient;
 use swarm_model::terminal_text::escape_line;
 use swarm_proto::v1;
 use swarm_proto::v1::subscribe_events_request::Begin;
 use tokio_stream::StreamExt;
 
 use crate::cli::EventsArgs;
-use crate::connection::client::{Client, is_transient};
+use crate::connection::client::Client;
 use crate::display::interrupt::wait_for_ctrl_c;
 use crate::display::output::{ANY_VALUE, Format, Row, filter, print, rfc3339};
 use crate::failure::Result;

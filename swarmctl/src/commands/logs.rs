@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::SelectAll;
+use swarm_client::{Container, ProjectState};
 use swarm_model::terminal_text::escape_line;
 use swarm_proto::v1;
 use tokio::time::Instant;
@@ -18,7 +19,6 @@ use tokio::time::Instant;
 use super::time_flag;
 use crate::cli::{LogDisplayArgs, LogSource, LogsArgs};
 use crate::connection::client::Client;
-use crate::containers::{Container, ProjectState};
 use crate::display::interrupt::wait_for_ctrl_c;
 use crate::display::output::{rfc3339, short_id};
 use crate::failure::{Failure, Result};

@@ -67,7 +67,7 @@ pub async fn print_warning(client: &Client, node: &v1::Node) -> Result<bool> {
 /// replicas of asleep services count as live, because a request may wake them at any time.
 pub fn tasks_with_data(services: &[v1::Service], tasks: &[v1::Task], node_id: &str) -> Vec<String> {
     let mut names = BTreeSet::new();
-    for service in services.iter().filter(|it| it.asleep) {
+    for service in services.iter().filter(|it| it.is_asleep()) {
         let Some(spec) = &service.spec else { continue };
         let owners = service.data.iter().filter(|owner| owner.node_id == node_id);
         names.extend(owners.map(|owner| format!("{}.{}", spec.name, owner.slot)));

@@ -10,13 +10,14 @@ mod status_text;
 use std::io::IsTerminal;
 use std::process::ExitCode;
 
+use swarm_client::is_transient;
 use swarm_proto::v1;
 use tokio_stream::StreamExt;
 
 use super::print_objects;
 use super::volume::backup;
 use crate::cli::{ExplainArgs, StatusArgs};
-use crate::connection::client::{Client, is_transient};
+use crate::connection::client::Client;
 use crate::display::interrupt::wait_for_ctrl_c;
 use crate::display::output::Format;
 use crate::failure::{Failure, FailureCode, Result};

@@ -74,7 +74,7 @@ async fn accept(listener: &TcpListener, port: u16) -> (TcpStream, SocketAddr, u1
 /// Like [`open_stream`], but wakes a service that is asleep.
 async fn open(client: &Client, task: &str, port: u16) -> Result<(TaskSender, Streaming<v1::FromTask>)> {
     let opened = open_stream(client, task, port).await;
-    if opened.is_ok() || !services::get(client, task).await.is_ok_and(|it| it.asleep) {
+    if opened.is_ok() || !services::get(client, task).await.is_ok_and(|it| it.is_asleep()) {
         return opened;
     }
     await_replica(client, task, None).await;

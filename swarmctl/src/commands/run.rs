@@ -7,6 +7,8 @@ use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use futures_util::stream::{self, BoxStream};
+use swarm_client::watch::{Watch, WatchOptions};
 use swarm_pki::link;
 use swarm_proto::v1;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -25,7 +27,6 @@ use crate::services;
 const LOG_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for the managers to accept the service's removal.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The exit code if the container never ran, as in `docker run`.
 const NEVER_RAN_EXIT_CODE: u8 = 125;
 
@@ -109,12 +110,39 @@ pub async fn run_once(client: &Client, mut spec: v1::ServiceSpec, args: &RunOpti
 
 /// Whether the managers learn of the container's exit within [`LOG_DRAIN_TIMEOUT`].
 async fn await_exit(client: &Client, service_id: &str) -> bool {
-    let poll = async {
-        while !client.tasks_of(service_id).await.is_ok_and(|tasks| tasks.iter().all(v1::Task::has_ended)) {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+    let running = async {
+        Watch::service(client, service_id)
+            .await?
+            .wait_for_tasks(LOG_DRAIN_TIMEOUT, |it| !it.has_ended())
+            .await
     };
-    tokio::time::timeout(LOG_DRAIN_TIMEOUT, poll).await.is_ok()
+    match tokio::time::timeout(LOG_DRAIN_TIMEOUT, running).await {
+        Ok(Err(_)) => {
+            client.tasks_of(service_id).await.is_ok_and(|tasks| tasks.iter().all(v1::Task::has_ended))
+        }
+        waited => matches!(waited, Ok(Ok(None))),
+    }
+}
+
+/// Returns each state of the service's task. It ends with an error if the leader changes, as the container's output does.
+async fn task_states(client: &Client, service_id: &str) -> Result<BoxStream<'static, Result<v1::Task>>> {
+    let options =
+        WatchOptions { service_id: service_id.to_owned(), needs_each_change: true, ..Default::default() };
+    let watch = Watch::open(client, options).await?;
+    let states =
+        stream::try_unfold((watch.state_as_events().into_iter(), watch), |(mut events, mut watch)| async {
+            loop {
+                if let Some(cause) = watch.interruption.take() {
+                    return Err(Failure::from(cause));
+                }
+                match events.next() {
+                    Some(v1::watch_event::Event::Task(task)) => return Ok(Some((task, (events, watch)))),
+                    Some(_) => {}
+                    None => events = watch.next().await?.into_iter(),
+                }
+            }
+        });
+    Ok(Box::pin(states))
 }
 
 /// Attaches to the container as soon as it runs. Returns `None` if it has already exited.
@@ -124,16 +152,14 @@ async fn attach_when_running(
     args: &RunOptions,
     signals: &mut TerminationSignals,
 ) -> Result<Option<SessionOutcome>> {
-    let watch = v1::WatchRequest { tasks: true, service_id: service_id.to_owned(), ..Default::default() };
-    let mut events = client.watch().watch(watch).await?.into_inner();
+    let mut states = task_states(client, service_id).await?;
     let start_deadline = tokio::time::sleep(args.timeout);
     tokio::pin!(start_deadline);
     let mut reason = String::new();
     let task = loop {
         tokio::select! {
-            event = events.next() => {
-                let event = event.ok_or_else(|| Failure::new(FailureCode::Unreachable, "cannot follow the container's status: the manager closed the connection"))??;
-                let Some(v1::watch_event::Event::Task(task)) = event.event else { continue };
+            Some(task) = states.next() => {
+                let task = task?;
                 task_reason(&task).clone_into(&mut reason);
                 match task.state() {
                     v1::TaskState::Running => break task.id,
@@ -147,7 +173,7 @@ async fn attach_when_running(
             code = signals.wait() => return Ok(Some(SessionOutcome::Exited(code.into()))),
         }
     };
-    drop(events);
+    drop(states);
     let command = v1::AttachCommand { stdin: args.interactive, owns_task: true, terminal: None };
     match exec::attach_to(client, task.clone(), command, args.detach_keys.clone()).await {
         Ok(outcome) => Ok(Some(outcome)),
@@ -206,8 +232,7 @@ async fn follow_logs(
     args: &RunOptions,
     mut signals: TerminationSignals,
 ) -> Result<ExitCode> {
-    let watch = v1::WatchRequest { tasks: true, service_id: service_id.to_owned(), ..Default::default() };
-    let mut events = client.watch().watch(watch).await?.into_inner();
+    let mut states = task_states(client, service_id).await?;
     let subscribe =
         v1::SubscribeLogsRequest { service_id: service_id.to_owned(), follow: true, ..Default::default() };
     let mut logs = client.logs().subscribe(subscribe).await?.into_inner();
@@ -218,9 +243,8 @@ async fn follow_logs(
     let mut reason = String::new();
     loop {
         tokio::select! {
-            event = events.next() => {
-                let event = event.ok_or_else(|| Failure::new(FailureCode::Unreachable, "cannot follow the container's status: the manager closed the connection"))??;
-                let Some(v1::watch_event::Event::Task(task)) = event.event else { continue };
+            Some(task) = states.next() => {
+                let task = task?;
                 task_reason(&task).clone_into(&mut reason);
                 let status = task.status.unwrap_or_default();
                 running |= status.state() >= v1::TaskState::Running;

@@ -102,7 +102,7 @@ async fn expand_arguments(client: &Client, arguments: Vec<NameArgument<'_>>, upd
                 Ok(spec) if spec.name == service => continue 'arguments,
                 // Leave the names unchanged if no manager responds. The command that follows retries or reports the
                 // error.
-                Err(status) if crate::connection::client::is_transient(&status) => return,
+                Err(status) if swarm_client::is_transient(&status) => return,
                 _ => {}
             }
         }

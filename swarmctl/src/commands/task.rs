@@ -65,7 +65,8 @@ async fn asleep_services(client: &Client, tasks: &[v1::Task]) -> Vec<String> {
         return Vec::new();
     }
     let Ok(listed) = client.services().list(v1::ListServicesRequest {}).await else { return Vec::new() };
-    let asleep = listed.into_inner().services.into_iter().filter(|it| it.asleep && idle.contains(&it.id));
+    let asleep =
+        listed.into_inner().services.into_iter().filter(|it| it.is_asleep() && idle.contains(&it.id));
     asleep.filter_map(|service| Some(service.spec?.name)).collect()
 }
 

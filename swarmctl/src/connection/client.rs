@@ -1,12 +1,12 @@
 //! The channel that all gRPC clients share. With a context, it uses any reachable manager and reconnects on demand.
 
 mod lists;
-pub mod watch;
 
 use std::path::Path;
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
+use swarm_client::Api;
 use swarm_model::OperatorRole;
 use swarm_pki::OperatorDialler;
 use swarm_proto::v1;
@@ -19,15 +19,11 @@ use crate::connection::token_login::TokenLogin;
 use crate::failure::{Failure, FailureCode, Result};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a call is retried. Managers that lost their leader elect another within a second or two.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
-const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// The gRPC message size limit. It is high because a list response is one message, even in a large cluster.
-const MAX_MESSAGE_BYTES: usize = 256 << 20;
 
 #[derive(Clone)]
 pub struct Client {
     channel: Channel,
+    api: Api,
     /// The context's name and transport, or `None` on a connection to a node's own socket.
     remote: Option<(String, Transport)>,
     snapshot: Option<std::sync::Arc<lists::Snapshot>>,
@@ -41,12 +37,12 @@ enum Transport {
     Ssh,
 }
 
-macro_rules! clients {
-    ($($name:ident: $module:ident::$client:ident,)*) => {$(
-        pub fn $name(&self) -> v1::$module::$client<Channel> {
-            v1::$module::$client::new(self.channel()).max_decoding_message_size(MAX_MESSAGE_BYTES)
-        }
-    )*};
+impl std::ops::Deref for Client {
+    type Target = Api;
+
+    fn deref(&self) -> &Api {
+        &self.api
+    }
 }
 
 impl Client {
@@ -73,7 +69,12 @@ impl Client {
     }
 
     pub fn for_node(channel: Channel) -> Self {
-        Self { channel, snapshot: None, remote: None }
+        Self { api: Api::new(channel.clone()), channel, snapshot: None, remote: None }
+    }
+
+    fn for_managers(channel: Channel, context: String, transport: Transport) -> Self {
+        let api = Api::new(channel.clone()).compressed();
+        Self { api, channel, snapshot: None, remote: Some((context, transport)) }
     }
 
     async fn connect_ssh(
@@ -89,7 +90,7 @@ impl Client {
             let entry = ContextEntry::Ssh { ssh: tunnel.hosts(), cluster: cluster.to_owned() };
             let _ = ContextStore::open().and_then(|files| files.save_entry(name, &entry));
         }
-        Ok(Self { channel, snapshot: None, remote: Some((name.to_owned(), Transport::Ssh)) })
+        Ok(Self::for_managers(channel, name.to_owned(), Transport::Ssh))
     }
 
     /// The name of the context, if it uses SSH.
@@ -130,14 +131,14 @@ impl Client {
         let dialler = dialler.map_err(|error| unusable(error.to_string()))?;
         let channel =
             dialler.connect_with(resume_timeout).await.map_err(|error| Failure::unreachable(&error))?;
-        Ok(Self { channel, snapshot: None, remote: Some((name.clone(), Transport::Tls(dialler))) })
+        Ok(Self::for_managers(channel, name.clone(), Transport::Tls(dialler)))
     }
 
     async fn connect_token(login: &TokenLogin, resume_timeout: Option<Duration>) -> Result<Self> {
         let dialler = login.dialler().await?;
         let channel =
             dialler.connect_with(resume_timeout).await.map_err(|error| Failure::unreachable(&error))?;
-        Ok(Self { channel, snapshot: None, remote: Some((String::new(), Transport::Token(dialler.role()))) })
+        Ok(Self::for_managers(channel, String::new(), Transport::Token(dialler.role())))
     }
 
     pub fn role(&self) -> OperatorRole {
@@ -150,22 +151,6 @@ impl Client {
 
     pub fn is_remote(&self) -> bool {
         self.remote.is_some()
-    }
-
-    /// Retries an idempotent call on transient errors, e.g. a leader change, for at most `RETRY_TIMEOUT`.
-    pub async fn retry<T, F: Future<Output = std::result::Result<T, tonic::Status>>>(
-        &self,
-        call: impl Fn() -> F,
-    ) -> std::result::Result<T, tonic::Status> {
-        let until = tokio::time::Instant::now() + RETRY_TIMEOUT;
-        loop {
-            match call().await {
-                Err(status) if is_transient(&status) && tokio::time::Instant::now() < until => {
-                    tokio::time::sleep(RETRY_DELAY).await;
-                }
-                outcome => return outcome,
-            }
-        }
     }
 
     pub fn channel(&self) -> Channel {
@@ -188,26 +173,6 @@ impl Client {
         {
             let _ = files.save_managers(name, &managers);
         }
-    }
-
-    clients! {
-        services: services_client::ServicesClient,
-        tasks: tasks_client::TasksClient,
-        nodes: nodes_client::NodesClient,
-        clusters: clusters_client::ClustersClient,
-        operators: operators_client::OperatorsClient,
-        images: images_client::ImagesClient,
-        registries: registries_client::RegistriesClient,
-        files: files_client::FilesClient,
-        networks: networks_client::NetworksClient,
-        routes: routes_client::RoutesClient,
-        volumes: volumes_client::VolumesClient,
-        stacks: stacks_client::StacksClient,
-        watch: watch_client::WatchClient,
-        events: events_client::EventsClient,
-        overview: overview_client::OverviewClient,
-        logs: logs_client::LogsClient,
-        task_streams: task_streams_client::TaskStreamsClient,
     }
 
     /// Returns what a deployment would change.
@@ -248,13 +213,6 @@ impl Client {
             }
         }
     }
-}
-
-/// Whether a retry may succeed, on another manager or on the same one shortly afterwards.
-pub fn is_transient(status: &tonic::Status) -> bool {
-    // A connection that breaks during a call is reported as `Unknown` or `Cancelled`.
-    let broken = status.code() == tonic::Code::Unknown && std::error::Error::source(status).is_some();
-    status.code() == tonic::Code::Unavailable || status.code() == tonic::Code::Cancelled || broken
 }
 
 fn unreachable_failure(path: &Path, error: &(dyn std::error::Error + 'static)) -> Failure {

@@ -140,7 +140,7 @@ pub async fn require_previews(client: &Client, stack: &str) -> Result<()> {
     let probe = v1::DeployStackRequest { spec: Some(spec), keep_removed: true, ..Default::default() };
     match client.plan_stack(&probe).await {
         Ok(_) => Err(outdated_managers("the managers do not support previews")),
-        Err(status) if crate::connection::client::is_transient(&status) => Err(status.into()),
+        Err(status) if swarm_client::is_transient(&status) => Err(status.into()),
         Err(_) => Ok(()),
     }
 }

@@ -3,14 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use swarm_client::container::{exit_code, is_outdated, is_up, replica_count};
+use swarm_client::{Container, ContainerState, ProjectState};
 use swarm_model::{Lifecycle, SystemFields};
 use swarm_proto::v1;
 use v1::dependency::Condition;
 use v1::update_status::State as UpdateState;
 
-use super::{Container, ProjectState, is_outdated, is_up};
+use crate::cli::WaitArgs;
 use crate::cli::flags::Mode;
-use crate::cli::{ContainerStatus, WaitArgs};
 use crate::connection::client::Client;
 use crate::failure::{Failure, Result};
 use crate::services::{self, reruns, restart};
@@ -83,7 +84,7 @@ impl Startup {
             let is_early = until_healthy && started.elapsed() < FIRST_HEALTH_CHECK.min(timeout);
             Ok(awaited.or_else(|| is_early.then(|| "the containers to keep running".to_owned())))
         };
-        let result = ProjectState::wait_until(client, stack, timeout, check).await;
+        let result = super::wait_until(client, stack, timeout, check).await;
         if is_rejected && let Err(failure) = stop_waiting_services(client, stack, &goal.services).await {
             eprintln!("warning: {}", failure.to_one_line());
         }
@@ -150,10 +151,10 @@ impl Startup {
                 .hint(format!("swarmctl service logs {name}")));
         }
         let is_job = service.spec.as_ref().is_some_and(|spec| Mode::from_spec(spec).is_job());
-        if is_job || service.asleep || update.is_some_and(|it| it.canary.is_some()) {
+        if is_job || service.is_asleep() || update.is_some_and(|it| it.canary.is_some()) {
             return Ok(None);
         }
-        if service.spec.as_ref().is_some_and(|spec| spec.stopped) {
+        if service.is_stopped() {
             return Err(Failure::failed(format!("another command stopped {name}")));
         }
         let containers = state.containers_of(service);
@@ -174,7 +175,7 @@ impl Startup {
                 return Ok(Some(format!("{} to start", container.name())));
             }
         }
-        let has_surplus = containers.len() > super::replica_count(service) as usize;
+        let has_surplus = containers.len() > replica_count(service) as usize;
         Ok((has_old || has_surplus).then(|| format!("the old containers of {name} to stop")))
     }
 }
@@ -197,9 +198,7 @@ fn has_exited_by_itself(task: &v1::Task) -> bool {
 fn has_started(state: &ProjectState, container: &Container<'_>) -> Result<bool> {
     let mut tasks = state.tasks_of(container.service).filter(|task| task.slot == container.slot);
     let is_rejected = |task: &&v1::Task| {
-        has_exited_by_itself(task)
-            && !is_outdated(container.service, task)
-            && super::exit_code(task).is_none()
+        has_exited_by_itself(task) && !is_outdated(container.service, task) && exit_code(task).is_none()
     };
     let is_current = container.task.is_some_and(|task| !is_outdated(container.service, task));
     if let Some(rejected) = tasks.find(is_rejected).filter(|_| !(is_current && container.is_up())) {
@@ -207,15 +206,15 @@ fn has_started(state: &ProjectState, container: &Container<'_>) -> Result<bool> 
             container_failure(container, "cannot start").cause(crate::progress::task_reason(rejected))
         );
     }
-    match container.status {
+    match container.state {
         _ if !is_current => Ok(false),
-        ContainerStatus::Paused => {
+        ContainerState::Running if container.is_paused() => {
             Err(container_failure(container, "is paused").hint("swarmctl compose unpause"))
         }
-        ContainerStatus::Running => Ok(container.task.is_some_and(v1::Task::is_live)),
-        ContainerStatus::Restarting => Ok(true),
-        ContainerStatus::Exited => Ok(container.task.is_some_and(has_exited_by_itself)),
-        ContainerStatus::Created | ContainerStatus::Removing | ContainerStatus::Dead => Ok(false),
+        ContainerState::Running => Ok(container.task.is_some_and(v1::Task::is_live)),
+        ContainerState::Restarting => Ok(true),
+        ContainerState::Exited => Ok(container.task.is_some_and(has_exited_by_itself)),
+        ContainerState::Created => Ok(false),
     }
 }
 
@@ -227,7 +226,8 @@ fn first_unmet(state: &ProjectState, dependencies: &[v1::Dependency]) -> Result<
             return Err(Failure::failed(format!("the dependency {} is not deployed", dependency.service))
                 .hint("swarmctl compose up"));
         };
-        let is_idle = service.asleep || service.spec.as_ref().is_some_and(|spec| spec.schedule.is_some());
+        let is_idle =
+            service.is_asleep() || service.spec.as_ref().is_some_and(|spec| spec.schedule.is_some());
         for container in state.containers_of(service).iter().filter(|_| !is_idle) {
             if !meets(state, container, dependency.condition())? {
                 let goal =
@@ -251,21 +251,19 @@ fn meets(state: &ProjectState, container: &Container<'_>, condition: Condition) 
         (_, Some(code), _) => Err(container_failure(container, &format!("exited ({code})"))),
         (Condition::Completed, None, _) | (_, None, v1::HealthState::Starting) => Ok(false),
         (_, None, v1::HealthState::Unhealthy) => Err(container_failure(container, "is unhealthy")),
-        (_, None, v1::HealthState::Healthy | v1::HealthState::Unspecified) => {
-            Ok(container.status == ContainerStatus::Running)
-        }
+        (_, None, v1::HealthState::Healthy | v1::HealthState::Unspecified) => Ok(container.is_running()),
     }
 }
 
 /// Stops the services whose containers have all exited. Starting a stopped service keeps its containers' files,
 /// whereas running it again by force would not. Returns whether there were any.
 pub async fn stop_exited(client: &Client, stack: &str, names: &[String], timeout: Duration) -> Result<bool> {
-    let state = ProjectState::fetch(client, stack).await?;
+    let state = super::fetch(client, stack).await?;
     let has_exited = |service: &&v1::Service| {
         let tasks = state.tasks_of(service);
         let is_job = service.spec.as_ref().is_some_and(|spec| Mode::from_spec(spec).is_job());
         !is_job
-            && !service.asleep
+            && !service.is_asleep()
             && tasks.clone().all(v1::Task::has_ended)
             && tasks.clone().any(has_exited_by_itself)
     };
@@ -275,12 +273,12 @@ pub async fn stop_exited(client: &Client, stack: &str, names: &[String], timeout
 
 /// After a failure, keeps the services that have no container from starting later without a command.
 async fn stop_waiting_services(client: &Client, stack: &str, names: &[String]) -> Result<()> {
-    let state = ProjectState::fetch(client, stack).await?;
+    let state = super::fetch(client, stack).await?;
     let is_waiting = |service: &&v1::Service| {
         let containers = state.containers_of(service);
         let has_run = |it: &Container<'_>| it.is_up() || it.task.is_some_and(has_exited_by_itself);
         service.spec.as_ref().is_some_and(|spec| !spec.depends_on.is_empty() && spec.schedule.is_none())
-            && !service.asleep
+            && !service.is_asleep()
             && !containers.is_empty()
             && !containers.iter().any(has_run)
     };
@@ -295,8 +293,8 @@ async fn stop_silently(
     timeout: Duration,
 ) -> Result<()> {
     let names: Vec<String> = stopped.iter().map(|service| service.name().to_owned()).collect();
-    for name in &names {
-        services::edit_spec(client, name, |spec| spec.stopped = true).await?;
+    for service in stopped {
+        services::print_warnings(swarm_client::control::stop(client, service).await?);
     }
     await_stop(client, stack, &names, timeout).await
 }
@@ -316,5 +314,5 @@ pub async fn await_stop(client: &Client, stack: &str, names: &[String], timeout:
         let active = services.filter(|it| it.current_lifecycle() == Lifecycle::Stopped).find(is_active);
         Ok(active.map(|service| format!("{} to stop", service.name())))
     };
-    ProjectState::wait_until(client, stack, timeout, check).await.map(drop)
+    super::wait_until(client, stack, timeout, check).await.map(drop)
 }

@@ -1,9 +1,9 @@
 //! Tests how tasks appear as containers, and when a start is over.
 
+use swarm_client::ProjectState;
 use swarm_proto::v1::dependency::Condition;
 use swarm_proto::v1::{self, DesiredState, TaskState};
 
-use super::ProjectState;
 use super::startup::{StartGoal, Startup};
 
 /// Parses `[old-][stopped-]STATE`. The state is `waiting`, `running`, `starting`, `unhealthy`, `paused`, `rejected` or an
@@ -83,7 +83,7 @@ fn the_tasks_of_a_slot_make_one_container() {
         let state = project(Condition::Launched, tasks, "");
         let container = state.containers()[0];
         assert_eq!(container.name(), "shop-db-1");
-        assert_eq!(format!("{} {:?}", container.status.name(), container.exit_code()), expected, "{tasks}");
+        assert_eq!(format!("{} {:?}", container.state_name(), container.exit_code()), expected, "{tasks}");
     }
 }
 

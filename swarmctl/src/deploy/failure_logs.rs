@@ -37,7 +37,7 @@ impl CrashReporter {
     }
 
     /// Checks at most one crash, so that the caller's wait continues in between.
-    pub async fn print_new(&mut self, client: &Client, stack: &v1::Stack, watcher: &mut ProgressWatcher<'_>) {
+    pub async fn print_new(&mut self, client: &Client, stack: &v1::Stack, watcher: &mut ProgressWatcher) {
         if self.is_quiet || stack.state() != v1::stack::State::Deploying {
             return;
         }

@@ -110,9 +110,10 @@ async fn find_reruns(
     };
     let mut stored = client.list_services().await?;
     stored.retain(|it| stack.services.iter().any(|name| name == it.name()));
-    let only_servers = !has_revision(current, changes) && stored.iter().any(|it| it.asleep);
+    let only_servers = !has_revision(current, changes) && stored.iter().any(|it| it.is_asleep());
     let mut specs = Vec::new();
-    for service in stored.iter().filter(|it| it.running_tasks == 0 && it.desired_tasks > 0 && !it.asleep) {
+    for service in stored.iter().filter(|it| it.running_tasks == 0 && it.desired_tasks > 0 && !it.is_asleep())
+    {
         let Some(old) = service.spec.as_ref().filter(|it| !it.stopped && !Mode::from_spec(it).is_job())
         else {
             continue;

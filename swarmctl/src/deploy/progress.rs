@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use swarm_client::watch::{Watch, WatchOptions};
 use swarm_model::{PortMode, PortRange};
 use swarm_proto::v1::stack::State;
 use swarm_proto::v1::stack::revision::Outcome;
@@ -14,7 +15,6 @@ use super::{failure_logs, file_rollbacks, preview};
 use crate::cli::WaitArgs;
 use crate::cli::routes::is_server;
 use crate::connection::client::Client;
-use crate::connection::client::watch::Watch;
 use crate::failure::{Failure, FailureCode, Result};
 use crate::progress::route_auth::require_auth_services;
 use crate::progress::route_urls::RouteUrls;
@@ -78,9 +78,7 @@ pub async fn follow(
         client.list_routes()
     );
     let mut watch = watch?;
-    let services = Vec::from_iter(
-        watch.services.values().filter(|it| stack.services.iter().any(|name| name == it.name())).cloned(),
-    );
+    let services = services_of(&watch, &stack);
     check_health(&mut watch, &stack, &services).await?;
     let is_unchanged = |service: &&v1::Service| {
         let name = service.name();
@@ -109,7 +107,7 @@ pub async fn follow(
 fn print_result(stack: &v1::Stack, services: &[v1::Service], rollout: &Rollout<'_>, started: Instant) {
     let name = &stack.name;
     let (count, seconds) = (stack.services.len(), started.elapsed().as_secs_f64());
-    let is_idle = |service: &v1::Service| service.running_tasks == 0 && !service.asleep;
+    let is_idle = |service: &v1::Service| service.running_tasks == 0 && !service.is_asleep();
     let state = if !services.is_empty() && services.iter().all(is_idle) {
         "deployed, and no task runs"
     } else {
@@ -152,10 +150,13 @@ pub async fn await_rollout(
     }
 }
 
-async fn services_of(client: &Client, stack: &v1::Stack) -> Result<Vec<v1::Service>> {
-    let mut services = client.snapshot().list_services().await?;
-    services.retain(|it| it.spec.as_ref().is_some_and(|spec| stack.services.contains(&spec.name)));
-    Ok(services)
+fn services_of(watch: &Watch, stack: &v1::Stack) -> Vec<v1::Service> {
+    watch
+        .services
+        .values()
+        .filter(|it| stack.services.iter().any(|name| name == it.name()))
+        .cloned()
+        .collect()
 }
 
 /// Fails if a task is unhealthy and will not be replaced, or if a service has closed a port. The managers count such a task as running.
@@ -172,7 +173,7 @@ async fn check_health(watch: &mut Watch, stack: &v1::Stack, services: &[v1::Serv
     };
     watch
         .wait(PORT_RESCAN_TIME, |watch| {
-            Ok(checked().find_map(|it| describe_closed_port(&tasks_of(watch, it))))
+            Result::Ok(checked().find_map(|it| describe_closed_port(&tasks_of(watch, it))))
         })
         .await?;
     for service in checked() {
@@ -189,17 +190,13 @@ async fn check_health(watch: &mut Watch, stack: &v1::Stack, services: &[v1::Serv
 }
 
 /// Returns the services whose tasks the deployment waits for.
-async fn awaited_services(
-    client: &Client,
-    stack: &v1::Stack,
-    rollout: &Rollout<'_>,
-) -> Result<Vec<v1::Service>> {
+fn awaited_services(watch: &Watch, stack: &v1::Stack, rollout: &Rollout<'_>) -> Vec<v1::Service> {
     let changed =
         rollout.changes.iter().filter(|it| it.kind == "service" && stack.services.contains(&it.name));
     let changed: BTreeSet<&str> = changed.map(|change| change.name.as_str()).collect();
     // If an earlier deployment is still in progress, all of the stack's services are awaited.
     let awaits_all = changed.is_empty() || rollout.supersedes_previous;
-    let mut services = services_of(client, stack).await?;
+    let mut services = services_of(watch, stack);
     services.retain(|service| {
         // The managers also wait for an earlier canary update of a service that this deployment does not change.
         let has_canary = service.update.as_ref().is_some_and(|update| update.canary.is_some());
@@ -208,22 +205,24 @@ async fn awaited_services(
     services.sort_by(|a, b| a.name().cmp(b.name()));
     // Scheduled jobs are not awaited.
     services.retain(|service| service.spec.as_ref().is_some_and(|spec| spec.schedule.is_none()));
-    Ok(services)
+    services
 }
 
-async fn start_watcher<'a>(
-    client: &'a Client,
+async fn start_watcher(
+    client: &Client,
     stack: &v1::Stack,
     rollout: &Rollout<'_>,
     wait: &WaitArgs,
-) -> Result<(ProgressWatcher<'a>, FollowUntil)> {
+) -> Result<(ProgressWatcher, FollowUntil)> {
     let name = &stack.name;
-    let services = awaited_services(client, stack, rollout).await?;
+    let options = WatchOptions { stack: name.clone(), needs_each_change: true, ..Default::default() };
+    let watch = Watch::open(client, options).await?;
+    let services = awaited_services(&watch, stack, rollout);
     // With canary updates, wait for the full result: a later canary can roll back only to a finished deployment.
     let has_canary = services.iter().any(|it| it.spec.as_ref().is_some_and(|spec| spec.canary.is_some()));
     let until = if has_canary { FollowUntil::MonitoringDone } else { rollout.until };
     let subject = WaitSubject { name: name.clone(), details_command: format!("swarmctl stack ps {name}") };
-    let mut watcher = ProgressWatcher::start(client, services, Goal::Updated, subject, wait).await?;
+    let mut watcher = ProgressWatcher::of_updates(watch, services, subject, wait)?;
     if let FollowUntil::Settled(time) = until {
         watcher.set_settle_time(time);
     }

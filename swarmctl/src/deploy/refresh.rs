@@ -141,7 +141,7 @@ async fn refresh(
     for plan in service_plans.iter().filter(|plan| plan.changes_mounts()) {
         let name = &plan.service;
         let changed = files::change_mounts(client, &stack, plan).await?;
-        if !changed.spec.is_some_and(|spec| spec.stopped) {
+        if !changed.is_stopped() {
             eprintln!(
                 "warning: replacing the tasks of {name}, because mounted files were added, removed or given another mode"
             );

@@ -43,7 +43,7 @@ pub fn is_rollout_waiting(services: &[ServiceProgress], now: Instant) -> bool {
 
 fn is_unfinished(progress: &ServiceProgress, now: Instant) -> bool {
     let service = &progress.service;
-    let is_stopped = service.spec.as_ref().is_some_and(|spec| spec.stopped);
+    let is_stopped = service.is_stopped();
     let is_paused =
         service.update.as_ref().is_some_and(|it| matches!(it.state(), State::Paused | State::RollbackPaused));
     // A service with failing tasks is still unfinished, because only the managers can fail the deployment.

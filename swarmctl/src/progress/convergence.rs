@@ -47,7 +47,6 @@ pub enum GoalStatus {
 #[derive(Debug)]
 pub struct ServiceProgress {
     pub service: v1::Service,
-    pub has_initial_state: bool,
     removed: bool,
     tasks: BTreeMap<String, v1::Task>,
     changed_at: Instant,
@@ -58,44 +57,52 @@ impl ServiceProgress {
     pub fn new(service: v1::Service) -> Self {
         let now = Instant::now();
         let tasks = BTreeMap::new();
-        Self { service, has_initial_state: false, removed: false, tasks, changed_at: now, started_at: now }
+        Self { service, removed: false, tasks, changed_at: now, started_at: now }
     }
 
     pub fn tasks(&self) -> impl Iterator<Item = &v1::Task> {
         self.tasks.values()
     }
 
-    pub fn apply(&mut self, event: v1::WatchEvent, now: Instant) {
+    pub fn apply(&mut self, event: &v1::watch_event::Event, now: Instant) {
         use v1::watch_event::Event;
-        match event.event {
-            Some(Event::Service(service)) if service.id == self.service.id => {
+        match event {
+            Event::Service(service) if service.id == self.service.id => {
                 if self.service.update != service.update {
                     self.changed_at = now;
                 }
-                self.service = service;
+                self.service.clone_from(service);
             }
-            Some(Event::Task(task)) if task.service_id == self.service.id => {
+            Event::Task(task) if task.service_id == self.service.id => {
                 let status = |task: &v1::Task| {
                     task.status.as_ref().map(|status| (status.state, status.message.clone(), status.restarts))
                 };
-                if self.tasks.get(&task.id).is_none_or(|old| status(old) != status(&task)) {
+                if self.tasks.get(&task.id).is_none_or(|old| status(old) != status(task)) {
                     self.changed_at = now;
                 }
-                self.tasks.insert(task.id.clone(), task);
+                self.tasks.insert(task.id.clone(), task.clone());
             }
-            Some(Event::RemovedTaskId(id)) => {
-                if self.tasks.remove(&id).is_some() {
+            Event::RemovedTaskId(id) => {
+                if self.tasks.remove(id).is_some() {
                     self.changed_at = now;
                 }
             }
-            Some(Event::RemovedServiceId(id)) => self.removed |= id == self.service.id,
-            Some(Event::Synced(_) | Event::BatchEnd(_)) => self.has_initial_state = true,
-            Some(Event::Service(_) | Event::Task(_) | Event::Node(_) | Event::RemovedNodeId(_)) | None => {}
+            Event::RemovedServiceId(id) => self.removed |= *id == self.service.id,
+            Event::Service(_)
+            | Event::Task(_)
+            | Event::Node(_)
+            | Event::RemovedNodeId(_)
+            | Event::Synced(_)
+            | Event::Batch(_) => {}
         }
     }
 
+    pub fn restart_timers(&mut self, now: Instant) {
+        (self.changed_at, self.started_at) = (now, now);
+    }
+
     pub fn mark_removed(&mut self) {
-        (self.has_initial_state, self.removed) = (true, true);
+        self.removed = true;
         self.tasks.clear();
     }
 
@@ -191,7 +198,7 @@ impl ServiceProgress {
     /// Whether every replica is done or belongs to a paused update, and no other task runs. A service falls asleep only
     /// after it has converged.
     fn is_converged(&self) -> bool {
-        if self.service.asleep {
+        if self.service.is_asleep() {
             return true;
         }
         let wanted = self.tasks.values().filter(|task| should_run(task)).map(|task| task.slot);

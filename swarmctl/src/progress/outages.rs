@@ -16,7 +16,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Fails on a timeout, or if `status` reports a problem with such a service.
 pub async fn check_running(client: &Client, services: &[v1::Service], wait: &WaitArgs) -> Result<()> {
     let is_down = |it: &&v1::Service| {
-        it.running_tasks == 0 && it.desired_tasks > 0 && !it.asleep && it.completed_tasks.is_none()
+        it.running_tasks == 0 && it.desired_tasks > 0 && !it.is_asleep() && it.completed_tasks.is_none()
     };
     let ids: Vec<&String> = services.iter().filter(is_down).map(|service| &service.id).collect();
     if ids.is_empty() {
@@ -61,7 +61,7 @@ fn is_transient(problem: &v1::Problem, summary: &v1::ServiceSummary, services: &
 /// Whether the service is down. A crash-looping task counts as running between crashes, but its slot stays `Bad`.
 fn has_outage(service: &v1::ServiceSummary) -> bool {
     let slots = &service.slots;
-    service.running == 0 && !service.asleep
+    service.running == 0 && !service.is_asleep()
         || !slots.is_empty() && slots.iter().all(|slot| slot.state() == State::Bad)
 }
 

@@ -14,7 +14,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub async fn require_auth_services(client: &Client, services: &[v1::Service]) -> Result<()> {
     let is_user = |service: &&v1::Service| {
-        service.spec.as_ref().is_some_and(|spec| !spec.stopped)
+        !service.is_stopped()
             && crate::cli::routes::from_service(service)
                 .iter()
                 .any(|route| route.rules.forward_auth.is_some())

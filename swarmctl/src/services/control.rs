@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
+use swarm_client::control;
 use swarm_model::{Lifecycle, TaskSpec};
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
@@ -18,19 +19,19 @@ use crate::connection::{older_managers, task_stream};
 use crate::failure::{Failure, FailureCode, Result};
 use crate::progress::{self, Goal};
 
-/// The maximum number of signal requests in flight. A node accepts 128 concurrent requests for its tasks.
-const MAX_PARALLEL_SIGNALS: usize = 16;
+/// The maximum number of requests in flight. A node accepts 128 concurrent requests for its tasks.
+const MAX_PARALLEL_REQUESTS: usize = 16;
 const DEFAULT_GRACE_SECONDS: u32 = 10;
 /// How long `kill` waits for a pre-stop hook or for open requests before it sends SIGKILL directly.
 const KILL_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub async fn stop(client: &Client, names: &[String], wait: &WaitArgs) -> Result<()> {
-    let mut remaining = select_services(client, names, is_sidecar_of).await?;
+    let mut remaining = select_services(client, names, |other, it| is_sidecar_of(&other.spec, it)).await?;
     // Newer managers delay a service's stop until its dependents, if marked as stopped first, have exited.
     let managers_keep_order = older_managers::has_format_14(client).await?;
     let mut marked = Vec::new();
     while !remaining.is_empty() {
-        let is_needed = |it: &v1::ServiceSpec| remaining.iter().any(|other| depends_on(other, it));
+        let is_needed = |it: &Selected| remaining.iter().any(|other| depends_on(&other.spec, &it.spec));
         let (mut later, mut now): (Vec<_>, Vec<_>) = remaining.iter().cloned().partition(is_needed);
         if now.is_empty() {
             std::mem::swap(&mut now, &mut later);
@@ -42,7 +43,7 @@ pub async fn stop(client: &Client, names: &[String], wait: &WaitArgs) -> Result<
         }
         let waited = wait_until_stopped(client, &std::mem::take(&mut marked), wait).await;
         if waited.is_err() && !later.is_empty() {
-            let names: Vec<&str> = later.iter().map(|spec| spec.name.as_str()).collect();
+            let names: Vec<&str> = later.iter().map(|it| it.service.name()).collect();
             eprintln!(
                 "warning: these services were not stopped: {0}; to stop them: swarmctl stop {0}",
                 names.join(" ")
@@ -72,19 +73,20 @@ pub async fn start_with(
     wait: &WaitArgs,
 ) -> Result<()> {
     let reruns_dependencies = older_managers::has_format_14(client).await?;
-    let is_required = |other: &v1::ServiceSpec, selected: &v1::ServiceSpec| {
+    let is_required = |Selected { service, spec: other, .. }: &Selected, selected: &v1::ServiceSpec| {
         let required = selected.depends_on.iter().any(|it| it.required && it.service == other.name);
         let is_attached = is_sidecar_of(other, selected) || is_sidecar_of(selected, other);
-        required && reruns_dependencies || other.stopped && (required || is_attached)
+        required && reruns_dependencies || service.is_stopped() && (required || is_attached)
     };
     // Specs are updated in dependency order without waiting, because the managers delay dependent tasks.
-    let specs = sort_by_dependencies(select_services(client, names, is_required).await?);
-    let named = select_services(client, names, |_, _| false).await?;
+    let selected = select_services(client, names, is_required).await?;
+    let specs = sort_by_dependencies(selected.iter().map(|it| it.spec.clone()).collect());
     let (mut started, mut awaited) = (Vec::new(), Vec::new());
-    for spec in &specs {
-        let service = match start_service(client, spec, policy).await? {
+    for chosen in specs.iter().filter_map(|spec| selected.iter().find(|it| it.spec.name == spec.name)) {
+        let spec = &chosen.spec;
+        let service = match start_service(client, chosen, policy).await? {
             Some(service) => service,
-            None if named.iter().any(|it| it.name == spec.name) => super::get(client, &spec.name).await?,
+            None if chosen.is_named => chosen.service.clone(),
             None => continue,
         };
         println!("{}", spec.name);
@@ -110,11 +112,11 @@ pub async fn start_with(
 /// Starts a stopped, asleep or exited service. Returns `None` if the service needed no change.
 async fn start_service(
     client: &Client,
-    spec: &v1::ServiceSpec,
+    Selected { service: before, spec, .. }: &Selected,
     policy: MixedDataPolicy,
 ) -> Result<Option<v1::Service>> {
-    let mut service = match spec.stopped {
-        true => super::edit_spec(client, &spec.name, |spec| spec.stopped = false).await?,
+    let mut service = match before.is_stopped() {
+        true => super::print_warnings(control::start(client, before, |_| {}).await?),
         false => super::get(client, &spec.name).await?,
     };
     let lifecycle = service.current_lifecycle();
@@ -129,13 +131,16 @@ async fn start_service(
         client.volumes().accept_mixed_data(v1::AcceptMixedDataRequest { service: service.id }).await?;
         service = super::get(client, &spec.name).await?;
     }
-    if service.asleep {
+    if service.is_asleep() {
         return super::wake(client, &service.id).await.map(Some);
+    }
+    if before.is_stopped() {
+        return Ok(Some(service));
     }
     let tasks = client.tasks_of(&service.id).await?;
     let is_suspended =
         lifecycle.stops_tasks() && tasks.iter().all(|it| it.desired() != v1::DesiredState::Running);
-    if spec.stopped || is_suspended {
+    if is_suspended {
         return Ok(Some(service));
     }
     if Mode::from_spec(spec).is_job() || tasks.is_empty() || !tasks.iter().all(v1::Task::has_ended) {
@@ -147,18 +152,17 @@ async fn start_service(
 
 /// Sends `signal` to PID 1 of the running tasks. SIGKILL also stops the services.
 pub async fn kill(client: &Client, names: &[String], signal: &str, wait: &WaitArgs) -> Result<()> {
-    let specs = select_services(client, names, |other, selected| {
-        is_kill_signal(signal) && is_sidecar_of(other, selected)
+    let selected = select_services(client, names, |other, selected| {
+        is_kill_signal(signal) && is_sidecar_of(&other.spec, selected)
     })
     .await?;
     let mut tasks = Vec::new();
-    for spec in &specs {
-        let service = super::get(client, &spec.name).await?;
+    for Selected { service, .. } in &selected {
         tasks.extend(client.tasks_of(&service.id).await?.into_iter().filter(v1::Task::has_container));
     }
     tasks.retain(|task| !task.container_restarts().is_waiting);
     if is_kill_signal(signal) {
-        return kill_and_stop(client, &specs, &tasks, wait).await;
+        return kill_and_stop(client, &selected, &tasks, wait).await;
     }
     if tasks.is_empty() {
         return Err(Failure::failed(format!("no running task found for {}", names.join(", ")))
@@ -166,7 +170,7 @@ pub async fn kill(client: &Client, names: &[String], signal: &str, wait: &WaitAr
     }
     return_first_failure(send_signal(client, &tasks, signal).await)?;
     let is_signalled = |spec: &&v1::ServiceSpec| tasks.iter().any(|task| task.service_name == spec.name);
-    specs.iter().filter(is_signalled).for_each(|spec| println!("{}", spec.name));
+    selected.iter().map(|it| &it.spec).filter(is_signalled).for_each(|spec| println!("{}", spec.name));
     Ok(())
 }
 
@@ -174,7 +178,7 @@ pub async fn kill(client: &Client, names: &[String], signal: &str, wait: &WaitAr
 /// the caller's role, and keeps the tasks from handling the stop signal. It leaves them running if the client vanishes.
 async fn kill_and_stop(
     client: &Client,
-    specs: &[v1::ServiceSpec],
+    selected: &[Selected],
     tasks: &[v1::Task],
     wait: &WaitArgs,
 ) -> Result<()> {
@@ -189,10 +193,10 @@ async fn kill_and_stop(
         .partition(|failure| failure.code == FailureCode::NotAllowed);
     let marked = async {
         return_first_failure(denied)?;
-        mark_stopped(client, specs).await
+        mark_stopped(client, selected).await
     };
     let marked = marked.await;
-    for spec in specs.iter().filter(|_| marked.is_err()) {
+    for Selected { spec, .. } in selected.iter().filter(|_| marked.is_err()) {
         let own = Vec::from_iter(tasks.iter().filter(|it| it.service_name == spec.name).cloned());
         let undo = if has_stop_timeouts { own_grace_period(spec) } else { signal_request("CONT") };
         send_to_each(client, &own, undo).await;
@@ -201,11 +205,11 @@ async fn kill_and_stop(
     // A task that waits for its dependants or for open requests must do no more work.
     send_signal(client, tasks, "STOP").await;
     // A task that was still starting has no container to signal yet.
-    let names: Vec<String> = specs.iter().map(|spec| spec.name.clone()).collect();
+    let names: Vec<String> = selected.iter().map(|it| it.spec.name.clone()).collect();
     super::stop_timeout::set(client, &names, StopTimeout { stop_timeout: Some(0), min_stop_timeout: None })
         .await?;
     stream::iter(tasks)
-        .for_each_concurrent(MAX_PARALLEL_SIGNALS, |task| end_grace_period(client, task))
+        .for_each_concurrent(MAX_PARALLEL_REQUESTS, |task| end_grace_period(client, task))
         .await;
     unreached.iter().for_each(|failure| eprintln!("warning: {}", failure.to_one_line()));
     let mut waiting = std::pin::pin!(wait_until_stopped(client, &stopped, wait));
@@ -253,7 +257,7 @@ async fn send_to_each(client: &Client, tasks: &[v1::Task], request: What) -> Vec
         let sent = task_stream::send_request(client, task.id.clone(), request.clone()).await;
         sent.err().map(|failure| failure.with_subject(&task.name()))
     };
-    let results: Vec<_> = stream::iter(tasks).map(send_one).buffered(MAX_PARALLEL_SIGNALS).collect().await;
+    let results: Vec<_> = stream::iter(tasks).map(send_one).buffered(MAX_PARALLEL_REQUESTS).collect().await;
     results.into_iter().flatten().collect()
 }
 
@@ -265,21 +269,22 @@ fn return_first_failure(failures: Vec<Failure>) -> Result<()> {
     first.map_or(Ok(()), Err)
 }
 
-async fn mark_stopped(client: &Client, specs: &[v1::ServiceSpec]) -> Result<Vec<v1::Service>> {
+/// Leaves the remaining services running after a failure.
+async fn mark_stopped(client: &Client, selected: &[Selected]) -> Result<Vec<v1::Service>> {
     let mut services = Vec::new();
-    for spec in specs {
-        services.push(match spec.stopped {
-            true => super::get(client, &spec.name).await?,
-            false => super::edit_spec(client, &spec.name, |spec| spec.stopped = true).await?,
+    for Selected { service, .. } in selected {
+        services.push(match service.is_stopped() {
+            true => service.clone(),
+            false => super::print_warnings(control::stop(client, service).await?),
         });
-        println!("{}", spec.name);
+        println!("{}", service.name());
     }
     Ok(services)
 }
 
 async fn wait_until_stopped(client: &Client, services: &[v1::Service], wait: &WaitArgs) -> Result<()> {
     for service in services.iter().filter(|_| !wait.detach) {
-        if !service.spec.as_ref().is_some_and(|spec| spec.stopped) {
+        if !service.is_stopped() {
             return Err(Failure::failed(
                 "the managers do not support stopped services, because they run an older version of \
                  swarmd",
@@ -291,24 +296,36 @@ async fn wait_until_stopped(client: &Client, services: &[v1::Service], wait: &Wa
     Ok(())
 }
 
+/// A service with its spec, and whether the command has named it.
+#[derive(Clone)]
+struct Selected {
+    service: v1::Service,
+    spec: v1::ServiceSpec,
+    is_named: bool,
+}
+
 /// Returns the named services and, transitively, each other service for which `follows(other, selected)` holds.
 async fn select_services(
     client: &Client,
     names: &[String],
-    follows: impl Fn(&v1::ServiceSpec, &v1::ServiceSpec) -> bool,
-) -> Result<Vec<v1::ServiceSpec>> {
+    follows: impl Fn(&Selected, &v1::ServiceSpec) -> bool,
+) -> Result<Vec<Selected>> {
+    let all = client.live().list_services().await?;
     let mut named = Vec::new();
     for name in names {
-        named.push(super::get(client, name).await?.id);
+        named.push(match all.iter().find(|it| it.name() == name) {
+            Some(service) => service.id.clone(),
+            None => super::get(client, name).await?.id,
+        });
     }
-    let all = client.list_services().await?;
-    let (selected, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|it| named.contains(&it.id));
-    let specs =
-        |services: Vec<v1::Service>| services.into_iter().filter_map(|it| it.spec).collect::<Vec<_>>();
-    let (mut selected, mut others) = (specs(selected), specs(others));
-    while let Some(at) = others.iter().position(|other| selected.iter().any(|it| follows(other, it))) {
+    let select = |service: v1::Service| {
+        Some(Selected { spec: service.spec.clone()?, is_named: named.contains(&service.id), service })
+    };
+    let (mut selected, mut others): (Vec<_>, Vec<_>) =
+        all.into_iter().filter_map(select).partition(|it| it.is_named);
+    while let Some(at) = others.iter().position(|other| selected.iter().any(|it| follows(other, &it.spec))) {
         selected.push(others.remove(at));
     }
-    selected.sort_by(|one, other| one.name.cmp(&other.name));
+    selected.sort_by(|one, other| one.spec.name.cmp(&other.spec.name));
     Ok(selected)
 }

@@ -2,13 +2,13 @@
 //!
 //! Jobs are not run again here, because a job runs only when it changes or its schedule is due.
 
+use swarm_client::Watch;
 use swarm_proto::v1;
 use v1::restart_policy::Condition;
 use v1::update_status::State;
 
 use crate::cli::WaitArgs;
 use crate::connection::client::Client;
-use crate::connection::client::watch::Watch;
 use crate::failure::{Failure, FailureCode, Result};
 use crate::progress;
 
@@ -92,7 +92,7 @@ pub async fn await_completion(client: &Client, name: &str, wait: &WaitArgs) -> R
     let awaited = |watch: &Watch| {
         let service =
             watch.services.get(&id).ok_or_else(|| Failure::failed(format!("service {name} was removed")))?;
-        let is_idle = |spec: &v1::ServiceSpec| spec.stopped || spec.schedule.is_some();
+        let is_idle = |spec: &v1::ServiceSpec| service.is_stopped() || spec.schedule.is_some();
         if service.spec.as_ref().is_some_and(is_idle) || service.desired_tasks == 0 {
             return Ok(None);
         }

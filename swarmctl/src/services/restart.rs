@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use swarm_client::Watch;
 use swarm_model::Lifecycle;
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
@@ -10,7 +11,6 @@ use super::control;
 use crate::cli::WaitArgs;
 use crate::cli::flags::Mode;
 use crate::connection::client::Client;
-use crate::connection::client::watch::Watch;
 use crate::connection::task_stream;
 use crate::failure::{Failure, FailureCode, Result};
 use crate::progress;
@@ -105,12 +105,9 @@ async fn wait_for_exit(
     if wait.detach {
         return Ok(());
     }
-    let old_task = |it: &Watch| {
-        Ok(it.tasks.values().find(|task| task.has_container() && is_old(task)).map(v1::Task::name))
-    };
-    let Some(name) = Watch::service(client, &service.id).await?.wait(wait.timeout, old_task).await? else {
-        return Ok(());
-    };
+    let mut watch = Watch::service(client, &service.id).await?;
+    let old = watch.wait_for_tasks(wait.timeout, |task| task.has_container() && is_old(task)).await?;
+    let Some(name) = old.as_ref().map(v1::Task::name) else { return Ok(()) };
     let failure = Failure::new(FailureCode::Timeout, format!("timed out waiting for {name} to stop"));
     Err(failure.hint(format!("swarmctl explain {name}")))
 }

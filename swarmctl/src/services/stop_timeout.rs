@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt, stream};
+use swarm_client::Watch;
 use swarm_model::{Stack, TaskSpec};
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
@@ -16,7 +17,6 @@ use tokio::time::Instant;
 use super::control;
 use crate::cli::{StopTimeout, WaitArgs};
 use crate::connection::client::Client;
-use crate::connection::client::watch::Watch;
 use crate::connection::task_stream;
 use crate::failure::Result;
 

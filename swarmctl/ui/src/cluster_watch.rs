@@ -4,11 +4,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use swarm_client::Api;
 use swarm_proto::v1;
 use swarm_proto::v1::subscribe_events_request::Begin;
 use tokio::sync::watch;
 use tokio::time::timeout;
-use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
 /// The maximum number of events that are kept. A screen shows only a few of them.
@@ -18,8 +18,6 @@ const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 const FIRST_OVERVIEW_TIMEOUT: Duration = Duration::from_secs(1);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// The limit is large enough for the overview of a thousand nodes and a thousand services.
-pub const MAX_MESSAGE_BYTES: usize = 64 << 20;
 
 /// The latest received state of the cluster. Cloning is cheap.
 #[derive(Debug, Clone, Default)]
@@ -54,19 +52,19 @@ pub type ErrorFormatter = fn(Status) -> String;
 
 #[derive(Clone)]
 pub struct ClusterWatcher {
-    channel: Channel,
+    pub api: Api,
     format_error: ErrorFormatter,
     snapshot: watch::Receiver<ClusterSnapshot>,
 }
 
 impl ClusterWatcher {
     /// Starts background tasks that watch the cluster until the returned value and its clones are dropped.
-    pub fn start(channel: Channel, format_error: ErrorFormatter) -> Self {
+    pub fn start(api: Api, format_error: ErrorFormatter) -> Self {
         let (sender, snapshot) = watch::channel(ClusterSnapshot::default());
         let sender = Arc::new(sender);
-        tokio::spawn(follow_overview(channel.clone(), Arc::clone(&sender), format_error));
-        tokio::spawn(follow_events(channel.clone(), sender));
-        Self { channel, format_error, snapshot }
+        tokio::spawn(follow_overview(api.clone(), Arc::clone(&sender), format_error));
+        tokio::spawn(follow_events(api.clone(), sender));
+        Self { api, format_error, snapshot }
     }
 
     pub fn watch(&self) -> watch::Receiver<ClusterSnapshot> {
@@ -85,19 +83,19 @@ impl ClusterWatcher {
     /// Fetches a cluster overview that also counts the tasks of `service` on each node.
     pub async fn service_overview(&self, service: &str) -> Result<v1::ClusterOverview, QueryError> {
         let request = v1::GetOverviewRequest { r#where: service.to_owned() };
-        let mut client = overview_client(&self.channel);
+        let mut client = self.api.overview();
         self.query(client.get(request)).await
     }
 
     pub async fn explain(&self, kind: v1::ObjectKind, name: &str) -> Result<v1::Explanation, QueryError> {
         let request = v1::ExplainRequest { object: name.to_owned(), kind: kind as i32 };
-        let mut client = overview_client(&self.channel);
+        let mut client = self.api.overview();
         self.query(client.explain(request)).await
     }
 
     /// Returns the command that joins a worker, or `None` if the operator lacks permission or no manager responds.
     pub async fn join_command(&self) -> Option<String> {
-        let mut clusters = v1::clusters_client::ClustersClient::new(self.channel.clone());
+        let mut clusters = self.api.clusters();
         let request = v1::GetJoinTokenRequest { role: v1::NodeRole::Worker as i32 };
         let join = self.query(clusters.get_join_token(request)).await.ok()?;
         Some(format!("swarmctl cluster join --token {} {}", join.token, join.managers.join(" ")))
@@ -107,12 +105,8 @@ impl ClusterWatcher {
         &self,
         request: v1::SubscribeLogsRequest,
     ) -> Result<Streaming<v1::LogEntry>, QueryError> {
-        let mut logs = v1::logs_client::LogsClient::new(self.channel.clone());
+        let mut logs = self.api.logs();
         self.query(logs.subscribe(request)).await
-    }
-
-    pub fn channel(&self) -> Channel {
-        self.channel.clone()
     }
 
     pub fn query_error(&self, status: Status) -> QueryError {
@@ -139,17 +133,13 @@ impl ClusterWatcher {
     }
 }
 
-fn overview_client(channel: &Channel) -> v1::overview_client::OverviewClient<Channel> {
-    v1::overview_client::OverviewClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES)
-}
-
 async fn follow_overview(
-    channel: Channel,
+    api: Api,
     snapshot: Arc<watch::Sender<ClusterSnapshot>>,
     format_error: ErrorFormatter,
 ) {
     while !snapshot.is_closed() {
-        let message = match receive_overviews(&channel, &snapshot).await {
+        let message = match receive_overviews(&api, &snapshot).await {
             Some(status) => format_error(status),
             None => format!("no update received from a manager for {} s", STREAM_IDLE_TIMEOUT.as_secs()),
         };
@@ -163,8 +153,8 @@ async fn follow_overview(
 }
 
 /// Receives overviews until the stream fails. Returns the error, or `None` after an idle timeout.
-async fn receive_overviews(channel: &Channel, snapshot: &watch::Sender<ClusterSnapshot>) -> Option<Status> {
-    let mut client = overview_client(channel);
+async fn receive_overviews(api: &Api, snapshot: &watch::Sender<ClusterSnapshot>) -> Option<Status> {
+    let mut client = api.overview();
     let mut stream =
         match timeout(STREAM_IDLE_TIMEOUT, client.watch(v1::GetOverviewRequest::default())).await.ok()? {
             Ok(stream) => stream.into_inner(),
@@ -183,7 +173,7 @@ async fn receive_overviews(channel: &Channel, snapshot: &watch::Sender<ClusterSn
 }
 
 /// Watches the cluster's events. After a stream failure, starts again with the newest events.
-async fn follow_events(channel: Channel, snapshot: Arc<watch::Sender<ClusterSnapshot>>) {
+async fn follow_events(api: Api, snapshot: Arc<watch::Sender<ClusterSnapshot>>) {
     let newest = u32::try_from(MAX_EVENTS).unwrap_or(u32::MAX);
     let kinds = (1..=i32::from(u8::MAX)).map_while(|kind| v1::ObjectKind::try_from(kind).ok());
     let request = v1::SubscribeEventsRequest {
@@ -192,7 +182,7 @@ async fn follow_events(channel: Channel, snapshot: Arc<watch::Sender<ClusterSnap
         kinds: kinds.filter(|kind| *kind != v1::ObjectKind::Task).map(i32::from).collect(),
     };
     while !snapshot.is_closed() {
-        let mut events = v1::events_client::EventsClient::new(channel.clone());
+        let mut events = api.events();
         if let Ok(stream) = events.subscribe(request.clone()).await {
             let mut stream = stream.into_inner();
             let mut received = VecDeque::new();

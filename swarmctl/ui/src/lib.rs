@@ -79,7 +79,8 @@ impl DashboardServer {
     pub async fn serve(self, config: DashboardConfig) {
         let DashboardConfig { cluster, role, channel, format_error, program, cluster_args, check_command } =
             config;
-        let terminals = Arc::new(Terminals::new(channel.clone(), format_error));
+        let api = swarm_client::Api::new(channel).compressed();
+        let terminals = Arc::new(Terminals::new(api.clone(), format_error));
         let site = Dashboard {
             name: cluster,
             access_level: if role == OperatorRole::ReadOnly {
@@ -87,7 +88,7 @@ impl DashboardServer {
             } else {
                 AccessLevel::RunCommands
             },
-            cluster: ClusterWatcher::start(channel, format_error),
+            cluster: ClusterWatcher::start(api, format_error),
             runner: CommandRunner::new(program, cluster_args, check_command),
             lists: ObjectLists::default(),
             stream_evictors: Mutex::new(VecDeque::new()),

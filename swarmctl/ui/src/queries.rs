@@ -9,7 +9,7 @@ use swarm_proto::v1::begin_task_stream::What;
 use swarm_proto::v1::from_task::Message as TaskReply;
 use tokio::time::timeout;
 
-use crate::cluster_watch::{ClusterWatcher, MAX_MESSAGE_BYTES, QueryError};
+use crate::cluster_watch::{ClusterWatcher, QueryError};
 
 /// A node lists backups from a NAS or an object store, which may be slow.
 const BACKUP_LIST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -26,8 +26,7 @@ pub struct ListedImage {
 
 /// Returns the volumes by name, including those that only their nodes track.
 pub async fn volumes(cluster: ClusterWatcher) -> Result<Vec<v1::Volume>, QueryError> {
-    let mut client = v1::volumes_client::VolumesClient::new(cluster.channel())
-        .max_decoding_message_size(MAX_MESSAGE_BYTES);
+    let mut client = cluster.api.volumes();
     let mut volumes = cluster.query(client.list(v1::ListVolumesRequest::default())).await?.volumes;
     // Older managers do not support this call.
     if let Ok(more) = cluster.query(client.list_unregistered(v1::ListVolumesRequest::default())).await {
@@ -39,21 +38,18 @@ pub async fn volumes(cluster: ClusterWatcher) -> Result<Vec<v1::Volume>, QueryEr
 }
 
 pub async fn capacity(cluster: ClusterWatcher) -> Result<Vec<v1::CapacityReport>, QueryError> {
-    let mut client = v1::overview_client::OverviewClient::new(cluster.channel())
-        .max_decoding_message_size(MAX_MESSAGE_BYTES);
+    let mut client = cluster.api.overview();
     Ok(vec![cluster.query(client.get_capacity(v1::GetCapacityRequest::default())).await?])
 }
 
 pub async fn routes(cluster: ClusterWatcher) -> Result<Vec<v1::ListedRoute>, QueryError> {
-    let mut client =
-        v1::routes_client::RoutesClient::new(cluster.channel()).max_decoding_message_size(MAX_MESSAGE_BYTES);
+    let mut client = cluster.api.routes();
     Ok(cluster.query(client.list(v1::ListRoutesRequest::default())).await?.routes)
 }
 
 /// Returns the secrets by name. Managers never send their contents.
 pub async fn secrets(cluster: ClusterWatcher) -> Result<Vec<v1::FileObject>, QueryError> {
-    let mut client =
-        v1::files_client::FilesClient::new(cluster.channel()).max_decoding_message_size(MAX_MESSAGE_BYTES);
+    let mut client = cluster.api.files();
     let request = v1::ListFilesRequest { kind: v1::FileKind::Secret.into() };
     let mut secrets = cluster.query(client.list(request)).await?.files;
     secrets.sort_by(|one, other| one.name.cmp(&other.name));
@@ -61,8 +57,7 @@ pub async fn secrets(cluster: ClusterWatcher) -> Result<Vec<v1::FileObject>, Que
 }
 
 pub async fn images(cluster: ClusterWatcher) -> Result<Vec<ListedImage>, QueryError> {
-    let mut client =
-        v1::images_client::ImagesClient::new(cluster.channel()).max_decoding_message_size(MAX_MESSAGE_BYTES);
+    let mut client = cluster.api.images();
     let stored = cluster.query(client.list(v1::ListImagesRequest::default())).await?.images;
     let services = services(cluster).await?;
     let listed = |name: &str, digest: &str| {
@@ -88,7 +83,7 @@ pub async fn images(cluster: ClusterWatcher) -> Result<Vec<ListedImage>, QueryEr
 
 /// Returns the services by name.
 pub async fn services(cluster: ClusterWatcher) -> Result<Vec<v1::Service>, QueryError> {
-    let mut client = services_client(&cluster);
+    let mut client = cluster.api.services();
     let mut services = cluster.query(client.list(v1::ListServicesRequest::default())).await?.services;
     services.sort_by(|one, other| one.name().cmp(other.name()));
     Ok(services)
@@ -96,13 +91,12 @@ pub async fn services(cluster: ClusterWatcher) -> Result<Vec<v1::Service>, Query
 
 /// Returns the stacks without their revisions.
 pub async fn stacks(cluster: ClusterWatcher) -> Result<Vec<v1::Stack>, QueryError> {
-    let mut client =
-        v1::stacks_client::StacksClient::new(cluster.channel()).max_decoding_message_size(MAX_MESSAGE_BYTES);
+    let mut client = cluster.api.stacks();
     Ok(cluster.query(client.list(v1::ListStacksRequest {})).await?.stacks)
 }
 
 pub async fn stack(cluster: ClusterWatcher, name: String) -> Result<v1::Stack, QueryError> {
-    let mut client = v1::stacks_client::StacksClient::new(cluster.channel());
+    let mut client = cluster.api.stacks();
     cluster.query(client.get(v1::GetStackRequest { name })).await
 }
 
@@ -111,14 +105,8 @@ pub async fn service_revisions(
     cluster: ClusterWatcher,
     service: String,
 ) -> Result<Vec<v1::ServiceRevision>, QueryError> {
-    let mut client = services_client(&cluster);
+    let mut client = cluster.api.services();
     Ok(cluster.query(client.list_revisions(v1::GetServiceRequest { service })).await?.revisions)
-}
-
-fn services_client(
-    cluster: &ClusterWatcher,
-) -> v1::services_client::ServicesClient<tonic::transport::Channel> {
-    v1::services_client::ServicesClient::new(cluster.channel()).max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
 
 /// Returns a volume's backups in `place`, oldest first.
@@ -130,7 +118,7 @@ pub async fn backups(
     let what = What::ListBackups(v1::ListBackups { name, place, ..Default::default() });
     let begin = v1::BeginTaskStream { task: String::new(), what: Some(what) };
     let first = v1::ToTask { message: Some(v1::to_task::Message::Begin(begin)) };
-    let mut client = v1::task_streams_client::TaskStreamsClient::new(cluster.channel());
+    let mut client = cluster.api.task_streams();
     // The end of the request stream would cancel the request.
     let mut replies = cluster.query(client.copy(stream::iter([first]).chain(stream::pending()))).await?;
     let collect = async {

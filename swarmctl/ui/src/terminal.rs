@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use swarm_client::Api;
 use swarm_proto::task_stream::CHUNK_BYTES;
 use swarm_proto::v1;
 use tokio::sync::Semaphore;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
-use tonic::transport::Channel;
 
 use crate::cluster_watch::ErrorFormatter;
 
@@ -26,14 +26,14 @@ const MAX_TERMINALS: usize = 8;
 const MAX_TASK_BYTES: usize = 512;
 
 pub struct Terminals {
-    channel: Channel,
+    api: Api,
     format_error: ErrorFormatter,
     permits: Semaphore,
 }
 
 impl Terminals {
-    pub fn new(channel: Channel, format_error: ErrorFormatter) -> Self {
-        Self { channel, format_error, permits: Semaphore::new(MAX_TERMINALS) }
+    pub fn new(api: Api, format_error: ErrorFormatter) -> Self {
+        Self { api, format_error, permits: Semaphore::new(MAX_TERMINALS) }
     }
 
     /// Completes a WebSocket handshake, and runs a shell until it exits or the browser disconnects.
@@ -44,7 +44,7 @@ impl Terminals {
         let mut socket =
             WebSocketStream::from_raw_socket(TokioIo::new(connection), Role::Server, Some(config)).await;
         let result = match self.permits.try_acquire() {
-            Ok(_permit) => session::run(&self.channel, &mut socket, task, size).await,
+            Ok(_permit) => session::run(&self.api, &mut socket, task, size).await,
             Err(_) => Err(session::SessionError::TooManyTerminals),
         };
         let outcome = match result {

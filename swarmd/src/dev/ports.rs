@@ -66,7 +66,7 @@ async fn watch_and_forward(
             Some(Event::Node(node)) => drop(nodes.insert(node.id.clone(), node)),
             Some(Event::RemovedNodeId(id)) => drop(nodes.remove(&id)),
             Some(Event::Synced(_)) => synced = true,
-            Some(Event::Task(_) | Event::RemovedTaskId(_) | Event::BatchEnd(_)) | None => continue,
+            Some(Event::Task(_) | Event::RemovedTaskId(_) | Event::Batch(_)) | None => continue,
         }
         if synced {
             let ports: BTreeSet<_> = services.values().flatten().filter_map(ingress_port).collect();

@@ -1,9 +1,10 @@
 //! Derives events from a change of a container's spec or status.
 
+use swarm_client::ContainerState;
 use swarm_proto::v1;
 
 use super::event::{Event, Type};
-use crate::container::{Container, ContainerState};
+use crate::container::Container;
 use crate::to_docker::container::image_name;
 use crate::to_docker::now_micros;
 use crate::watch::ContainerChange;

@@ -2,15 +2,16 @@
 
 use std::collections::BTreeSet;
 
+use swarm_client::container::is_one_off;
+use swarm_client::{Container, ContainerState, ProjectState};
 use swarm_compose::Project;
 use swarm_compose::cluster::pre_start_owner;
 use swarm_proto::v1;
 
+use crate::cli::ProjectArgs;
 use crate::cli::compose_mode::ComposeMode;
-use crate::cli::{ContainerStatus, ProjectArgs};
 use crate::commands::exec;
 use crate::connection::client::Client;
-use crate::containers::{Container, ProjectState, is_one_off};
 use crate::deploy::{name_clash, project, resolve_name, seed_volumes};
 use crate::failure::{Failure, Result};
 
@@ -40,7 +41,7 @@ impl DeployedServices {
             None if mode.selects_from_files => resolve_name(client, stated_name(args), args).await?,
             Some(_) | None => resolve_name(client, args.project_name.clone(), args).await?,
         };
-        let state = ProjectState::fetch(client, &stack).await?;
+        let state = crate::containers::fetch(client, &stack).await?;
         if let Some(name) = names
             .iter()
             .find(|name| !mode.selects_from_files && state.service(&format!("{stack}_{name}")).is_none())
@@ -115,7 +116,7 @@ impl DeployedServices {
                 .any(|(it, _)| it == name || it == service)
         };
         let is_orphan = |service: &&v1::Service| match is_one_off(service) {
-            true => self.state.containers_of(service).iter().all(|it| it.status == ContainerStatus::Exited),
+            true => self.state.containers_of(service).iter().all(|it| it.state == ContainerState::Exited),
             false => !is_declared(self.state.short_name(service)),
         };
         self.state.services.iter().filter(is_orphan).map(|service| service.name().to_owned()).collect()
@@ -157,7 +158,7 @@ pub async fn running_tasks(
     let mut deployed = DeployedServices::find_in_cluster(client, project, &[service.to_owned()]).await?;
     let stack = deployed.state.stack.clone();
     exec::await_replica(client, &format!("{stack}_{service}"), index).await;
-    deployed.state = ProjectState::fetch(client, &stack).await?;
+    deployed.state = crate::containers::fetch(client, &stack).await?;
     let mut tasks = deployed.tasks();
     // Compose falls back to a one-off container of the service.
     if tasks.iter().all(|task| !task.has_container()) && index.is_none() && deployed.mode.keeps_one_offs {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use swarm_client::container::is_one_off;
 use swarm_model::SystemFields;
 use swarm_proto::v1;
 
@@ -12,7 +13,6 @@ use crate::cli::{DownArgs, RemovedImages, VolumeCommand};
 use crate::commands::stack::removal;
 use crate::commands::volume;
 use crate::connection::client::Client;
-use crate::containers::is_one_off;
 use crate::deploy::project;
 use crate::failure::{Failure, Result};
 use crate::services::stop_timeout;

@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 
 use serde_json::json;
+use swarm_client::container::{is_one_off, is_up};
+use swarm_client::{Container, ProjectState, Watch};
 use swarm_proto::v1;
 
 use super::deployed::DeployedServices;
 use crate::cli::{ComposeEventsArgs, ProjectArgs};
 use crate::commands::time_flag::parse_micros;
 use crate::connection::client::Client;
-use crate::connection::client::watch::Watch;
-use crate::containers::{Container, ProjectState, is_one_off, is_up};
 use crate::display::output::rfc3339;
 use crate::failure::Result;
 

@@ -6,14 +6,13 @@ mod output;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use swarm_client::{ProjectState, Watch};
 use swarm_proto::v1;
 
 use crate::cli::{DeployArgs, ForegroundArgs, WaitArgs};
 use crate::commands::exec;
 use crate::commands::run::TerminationSignals;
 use crate::connection::client::Client;
-use crate::connection::client::watch::Watch;
-use crate::containers::ProjectState;
 use crate::containers::startup::{StartGoal, Startup};
 use crate::deploy::apply::{self, ExitedServicePolicy};
 use crate::deploy::progress::FollowUntil;
@@ -94,7 +93,7 @@ async fn started_specs(client: &Client, names: &[String]) -> Result<Vec<v1::Serv
     let mut specs = Vec::new();
     for name in names {
         let found = services::get(client, name).await?;
-        let service = if found.asleep { services::wake(client, &found.id).await? } else { found };
+        let service = if found.is_asleep() { services::wake(client, &found.id).await? } else { found };
         specs.extend(service.spec.filter(|spec| service.desired_tasks > 0 && spec.schedule.is_none()));
     }
     Ok(specs)
@@ -137,8 +136,7 @@ async fn watch(
         output.follow_new_tasks(run, &state);
         let services = || names.iter().filter_map(|name| state.service(name));
         let tasks: Vec<v1::Task> = services().flat_map(|service| state.tasks_of(service)).cloned().collect();
-        let is_stopped = services().count() < names.len()
-            || services().any(|it| it.spec.as_ref().is_some_and(|it| it.stopped));
+        let is_stopped = services().count() < names.len() || services().any(|it| it.is_stopped());
         match run.stop_reason(&tasks) {
             Some(StopReason::AllCompleted) | None if outlives_containers => {}
             Some(reason) => return Ok(reason),

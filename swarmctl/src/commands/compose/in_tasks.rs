@@ -3,18 +3,19 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::process::ExitCode;
 
+use swarm_client::container::is_one_off;
+use swarm_client::{Container, ContainerState};
 use swarm_model::PortMode;
 use swarm_proto::v1;
 
 use super::deployed::{DeployedServices, running_tasks};
 use crate::cli::{
-    AttachArgs, ComposeCopyArgs, ComposeExportArgs, ComposePortArgs, ComposeStatsArgs, ContainerStatus,
-    CopyArgs, ExecArgs, ProjectArgs, StatsArgs,
+    AttachArgs, ComposeCopyArgs, ComposeExportArgs, ComposePortArgs, ComposeStatsArgs, CopyArgs, ExecArgs,
+    ProjectArgs, StatsArgs,
 };
 use crate::commands::exec::{self, stats};
 use crate::commands::{cp, for_each_name, node};
 use crate::connection::client::Client;
-use crate::containers::{Container, is_one_off};
 use crate::display::output::Format;
 use crate::failure::{Failure, Result};
 use crate::progress::published_ports;
@@ -110,7 +111,7 @@ async fn tasks_with_files(
     };
     let deployed = DeployedServices::find_in_cluster(client, project, &[service.to_owned()]).await?;
     let mut exited = deployed.containers();
-    if !exited.is_empty() && exited.iter().all(|it| it.status == ContainerStatus::Created) {
+    if !exited.is_empty() && exited.iter().all(|it| it.state == ContainerState::Created) {
         return Err(Failure::failed(format!("service {service} has no files until its first start"))
             .hint(format!("start it first, or copy into its volume with swarmctl compose run --rm -v PATH:/from {service} …")));
     }

@@ -4,18 +4,17 @@ use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use swarm_client::container::is_one_off;
+use swarm_client::{Container, ProjectState};
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 
 use super::deployed::DeployedServices;
-use crate::cli::{
-    ComposeRestartArgs, ContainerStatus, DownArgs, KillArgs, ProjectArgs, ServicesArgs, StopArgs, WaitArgs,
-};
+use crate::cli::{ComposeRestartArgs, DownArgs, KillArgs, ProjectArgs, ServicesArgs, StopArgs, WaitArgs};
 use crate::commands::{exec, for_each_name};
 use crate::connection::client::Client;
 use crate::connection::task_stream;
 use crate::containers::startup::{self, StartGoal, Startup, restarts_with};
-use crate::containers::{Container, ProjectState, is_one_off};
 use crate::deploy::refresh;
 use crate::failure::{Failure, Result};
 use crate::services::{self, control, reruns, restart, stop_timeout};
@@ -88,14 +87,12 @@ async fn start_containers(
     let specs = names.iter().filter_map(|name| state.service(name)?.spec.clone());
     for spec in reruns::sort_by_dependencies(specs.collect()) {
         let service = services::get(client, &spec.name).await?;
-        if service.spec.is_some_and(|spec| spec.stopped) {
-            let start = |spec: &mut v1::ServiceSpec| {
-                spec.stopped = false;
-                spec.depends_on.retain(is_awaited);
-            };
-            services::edit_spec(client, &spec.name, start).await?;
+        if service.is_stopped() {
+            let started =
+                swarm_client::control::start(client, &service, |it| it.depends_on.retain(is_awaited));
+            services::print_warnings(started.await?);
             println!("{}", spec.name);
-        } else if service.asleep {
+        } else if service.is_asleep() {
             services::wake(client, &service.id).await?;
         }
     }
@@ -106,7 +103,7 @@ async fn start_containers(
 pub async fn restart(client: &Client, project: &ProjectArgs, args: &ComposeRestartArgs) -> Result<()> {
     let deployed = select(client, project, &args.services).await?;
     let is_idle_job =
-        |it: &v1::Service| it.spec.as_ref().is_some_and(|spec| spec.schedule.is_some() && !spec.stopped);
+        |it: &v1::Service| it.spec.as_ref().is_some_and(|spec| spec.schedule.is_some()) && !it.is_stopped();
     let selected = deployed.services().filter(|service| !is_idle_job(service) || !args.services.is_empty());
     let mut names: Vec<String> = selected.map(|service| service.name().to_owned()).collect();
     if !project.mode.starts_containers {
@@ -131,7 +128,7 @@ pub async fn restart(client: &Client, project: &ProjectArgs, args: &ComposeResta
 
 /// Compose waits only for the dependencies that restart the service.
 async fn restart_service(client: &Client, stack: &str, name: &str, wait: &WaitArgs) -> Result<()> {
-    let state = ProjectState::fetch(client, stack).await?;
+    let state = crate::containers::fetch(client, stack).await?;
     let Some(service) = state.service(name) else { return Ok(()) };
     let mut conditions = service.spec.as_ref().map(|spec| spec.depends_on.clone()).unwrap_or_default();
     conditions.retain(|it| {
@@ -178,12 +175,12 @@ fn running_services(containers: &[Container<'_>]) -> Vec<String> {
 
 /// Refreshes the state once the selected services have the containers that are about to start, e.g. after `up -d`.
 async fn await_containers(client: &Client, deployed: &mut DeployedServices) -> Result<()> {
-    for service in deployed.services().filter(|service| !service.asleep) {
+    for service in deployed.services().filter(|service| !service.is_asleep()) {
         for container in deployed.state.containers_of(service) {
             exec::await_replica(client, service.name(), Some(container.slot)).await;
         }
     }
-    deployed.state = ProjectState::fetch(client, &deployed.state.stack).await?;
+    deployed.state = crate::containers::fetch(client, &deployed.state.stack).await?;
     Ok(())
 }
 
@@ -199,7 +196,7 @@ pub async fn set_paused(
     }
     let mut containers = deployed.containers();
     containers.retain(|it| it.is_up() && !is_one_off(it.service));
-    let is_done = |it: &Container<'_>| (it.status == ContainerStatus::Paused) == is_paused;
+    let is_done = |it: &Container<'_>| it.is_paused() == is_paused;
     let (done, changed): (Vec<_>, Vec<_>) = containers.into_iter().partition(is_done);
     let tasks: Vec<String> = changed.iter().filter_map(|it| Some(it.task?.id.clone())).collect();
     let pause = || What::Pause(v1::PauseTask { is_paused });
@@ -211,7 +208,7 @@ pub async fn set_paused(
         };
         Ok(state.containers().into_iter().find(is_pending).map(|it| format!("the status of {}", it.name())))
     };
-    ProjectState::wait_until(client, &deployed.state.stack, WaitArgs::default().timeout, check).await?;
+    crate::containers::wait_until(client, &deployed.state.stack, WaitArgs::default().timeout, check).await?;
     changed.iter().filter_map(|it| it.task).for_each(|task| println!("{}", task.name()));
     match done.first().filter(|_| project.mode.has_compose_exit_codes) {
         Some(it) if is_paused => Err(Failure::failed(format!("container {} is already paused", it.name()))),
@@ -250,7 +247,7 @@ pub async fn wait(
         });
         Ok(waiting.first().map(|task| task.name()))
     };
-    ProjectState::wait_until(client, stack, Duration::MAX, check).await?;
+    crate::containers::wait_until(client, stack, Duration::MAX, check).await?;
     if removes_project {
         super::down::run(client, DownArgs { project, remove_orphans: true, ..DownArgs::default() }).await?;
     }

@@ -3,16 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
+use swarm_client::container::is_one_off;
+use swarm_client::{Container, ContainerState, ProjectState};
 use swarm_docker::to_docker::{familiar_name, split_tag};
 use swarm_model::{Stack, SystemFields};
 use swarm_proto::v1;
 
 use super::deployed::DeployedServices;
 use crate::cli::compose_mode::ComposeMode;
-use crate::cli::{ComposeImagesArgs, ComposeLsArgs, ContainerStatus, ProjectArgs};
+use crate::cli::{ComposeImagesArgs, ComposeLsArgs, ProjectArgs};
 use crate::commands::stack::removal::volumes_of;
 use crate::connection::client::Client;
-use crate::containers::{Container, ProjectState, is_one_off};
 use crate::display::output::{ANY_VALUE, Format, Row, filter, format_size, print, short_id};
 use crate::failure::Result;
 
@@ -104,7 +105,7 @@ pub async fn list_projects(client: &Client, mode: ComposeMode, args: &ComposeLsA
 
 /// Returns the project's container counts by state, and the Compose file that it was deployed from.
 fn project_row(state: &ProjectState, mode: ComposeMode, shows_all: bool) -> Option<Row> {
-    let is_active = |it: &Container<'_>| it.is_up() || it.service.asleep;
+    let is_active = |it: &Container<'_>| it.is_up() || it.service.is_asleep();
     let mut containers = state.containers();
     containers.retain(|it| {
         if mode.prints_containers { shows_all || is_active(it) } else { !is_one_off(it.service) }
@@ -114,10 +115,10 @@ fn project_row(state: &ProjectState, mode: ComposeMode, shows_all: bool) -> Opti
     }
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for container in &containers {
-        let name = match container.status {
-            _ if container.service.asleep => "asleep",
-            ContainerStatus::Paused | ContainerStatus::Restarting if !mode.prints_containers => "running",
-            status => status.name(),
+        let name = match container.state {
+            _ if container.service.is_asleep() => "asleep",
+            ContainerState::Running | ContainerState::Restarting if !mode.prints_containers => "running",
+            _ => container.state_name(),
         };
         *counts.entry(name).or_default() += 1;
     }

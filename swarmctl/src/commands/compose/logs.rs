@@ -1,11 +1,12 @@
 //! `compose logs`. Exact mode shows only the current containers, with Compose's prefixes.
 
+use swarm_client::container::is_one_off;
+use swarm_client::{Container, ProjectState, Watch};
+
 use super::deployed::DeployedServices;
 use crate::cli::{ComposeLogsArgs, LogDisplayArgs, ProjectArgs};
 use crate::commands::logs::{self, LogFollower, LogTarget};
 use crate::connection::client::Client;
-use crate::connection::client::watch::Watch;
-use crate::containers::{Container, ProjectState, is_one_off};
 use crate::deploy;
 use crate::failure::{Failure, Result};
 

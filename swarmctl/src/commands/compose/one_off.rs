@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
+use swarm_client::ProjectState;
+use swarm_client::container::{ONE_OFF_LABEL, SERVICE_LABEL, is_up};
 use swarm_compose::{MAX_FILE_BYTES, text_file};
 use swarm_model::{DockerContainer, Stack, SystemFields, empty_values};
 use swarm_proto::v1;
@@ -15,7 +17,6 @@ use crate::cli::{
 use crate::commands::run::{RunOptions, run_once};
 use crate::commands::{exec, service};
 use crate::connection::client::Client;
-use crate::containers::{ONE_OFF_LABEL, ProjectState, SERVICE_LABEL, is_up};
 use crate::deploy::{prerequisites, project, run_mounts, seed_volumes};
 use crate::failure::{Failure, Result};
 use crate::services;
@@ -170,7 +171,7 @@ async fn start_detached(
         }
         started => Ok(started.is_none().then(|| "the container to start".to_owned())),
     };
-    let started = ProjectState::wait_until(client, stack, args.timeout, check).await;
+    let started = crate::containers::wait_until(client, stack, args.timeout, check).await;
     if started.is_err() {
         client.services().remove(v1::RemoveServiceRequest { service_id: service.id.clone() }).await?;
     }

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use clap::ValueEnum;
 use serde_json::{Value, json};
+use swarm_client::container::{ONE_OFF_LABEL, SERVICE_LABEL, is_one_off};
+use swarm_client::{Container, ContainerState};
 use swarm_docker::Cluster;
 use swarm_proto::v1;
 
@@ -11,7 +13,6 @@ use super::deployed::DeployedServices;
 use crate::cli::{ComposePsArgs, ContainerStatus, ProjectArgs};
 use crate::commands::task;
 use crate::connection::client::Client;
-use crate::containers::{Container, ONE_OFF_LABEL, SERVICE_LABEL, is_one_off};
 use crate::deploy::project;
 use crate::display::output::{Row, print, short_id, time_ago};
 use crate::failure::{Failure, Result};
@@ -41,7 +42,7 @@ pub async fn run(client: &Client, project: &ProjectArgs, mut args: ComposePsArgs
     let mut containers = deployed.containers();
     containers.retain(|it| match args.status[..] {
         [] => shows_all || it.is_up() && !(project.mode.prints_containers && is_one_off(it.service)),
-        _ => args.status.contains(&it.status),
+        _ => args.status.iter().any(|status| status.has_name(it.state_name())),
     });
     if !args.orphans && !project.mode.selects_from_files {
         let orphans = deployed.orphans(&project::open(project)?);
@@ -120,7 +121,7 @@ fn row(stack: &str, container: &Container<'_>, summary: &Value, no_trunc: bool) 
         v1::HealthState::Healthy => "healthy",
         v1::HealthState::Unhealthy => "unhealthy",
     };
-    let status = if container.status == ContainerStatus::Created {
+    let status = if container.state == ContainerState::Created {
         "Created".to_owned()
     } else {
         text(&summary["Status"])
@@ -149,7 +150,7 @@ fn row(stack: &str, container: &Container<'_>, summary: &Value, no_trunc: bool) 
         .field("Project", stack)
         .field("Publishers", publishers)
         .field("Size", "0B")
-        .field("State", container.status.name())
+        .field("State", container.state_name())
 }
 
 fn labels(stack: &str, container: &Container<'_>, summary: &Value) -> BTreeMap<String, String> {

@@ -1,12 +1,12 @@
 //! `compose rm`: removes stopped services and, only with `--volumes`, their anonymous volumes.
 
+use swarm_client::ProjectState;
 use swarm_model::SystemFields;
 use swarm_proto::v1;
 
 use crate::cli::{ComposeRmArgs, ProjectArgs, ServiceCommand, VolumeCommand, WaitArgs};
 use crate::commands::{service, volume};
 use crate::connection::client::Client;
-use crate::containers::ProjectState;
 use crate::display::prompt::{self, Echo};
 use crate::failure::{Failure, Result};
 use crate::services::control;
@@ -38,9 +38,10 @@ pub async fn remove_services(client: &Client, names: &[String], wait: &WaitArgs)
     if names.is_empty() {
         return Ok(());
     }
-    let specs = client.list_service_specs().await?;
+    let services = client.list_services().await?;
+    let mut specs = services.iter().filter(|it| !it.is_stopped()).flat_map(|it| &it.spec);
     // A removal stops all services at once.
-    if specs.iter().any(|spec| names.contains(&spec.name) && !spec.stopped && !spec.depends_on.is_empty()) {
+    if specs.any(|spec| names.contains(&spec.name) && !spec.depends_on.is_empty()) {
         control::stop(client, names, &WaitArgs { detach: false, ..*wait }).await?;
     }
     service::run(client, ServiceCommand::Rm { services: names.to_vec(), wait: WaitArgs { ..*wait } }).await
@@ -54,7 +55,7 @@ fn is_stopped(state: &ProjectState, service: &v1::Service) -> bool {
     let may_restart = restart == v1::restart_policy::Condition::Any && service.completed_tasks.is_none();
     let has_exited =
         spec.schedule.is_none() && !may_restart && !tasks.is_empty() && tasks.iter().all(|it| it.has_ended());
-    spec.stopped || has_exited && !service.current_lifecycle().stops_tasks()
+    service.is_stopped() || has_exited && !service.current_lifecycle().stops_tasks()
 }
 
 /// The anonymous volumes that these services mount and no other service does.

@@ -2,13 +2,14 @@
 
 use std::process::ExitCode;
 
+use swarm_client::container::is_one_off;
+
 use super::deployed::DeployedServices;
 use super::remove::{anonymous_volumes, remove_services};
 use super::{down, foreground};
 use crate::cli::{DeployArgs, ProjectArgs, ProjectFiles, TransientServices, UpArgs, UpOptions, WaitArgs};
 use crate::commands::stack::plan;
 use crate::connection::client::Client;
-use crate::containers::is_one_off;
 use crate::deploy::apply::{self, ExitedServicePolicy};
 use crate::deploy::images::BuildPurpose;
 use crate::deploy::prepare::prepare;

@@ -60,7 +60,7 @@ async fn wait(client: &Client, name: &str, selection: &TaskSelection) {
     let (started, mut has_notified) = (Instant::now(), false);
     loop {
         let Ok(service) = services::get(client, name).await else { return };
-        if service.asleep
+        if service.is_asleep()
             && selection.id.is_none()
             && let Err(failure) = services::wake(client, name).await
         {
@@ -100,7 +100,7 @@ async fn has_failed_dependency(client: &Client, spec: &v1::ServiceSpec) -> bool 
 
 /// Returns the total time to wait in this state, or `None` if a container exists or none is expected.
 fn wait_timeout(service: &v1::Service, tasks: &[v1::Task], selection: &TaskSelection) -> Option<Duration> {
-    let spec = service.spec.as_ref().filter(|spec| !spec.stopped)?;
+    let spec = service.spec.as_ref().filter(|_| !service.is_stopped())?;
     let is_selected = |task: &&v1::Task| {
         selection.slot.is_none_or(|slot| slot == task.slot)
             && selection.id.as_ref().is_none_or(|id| *id == task.id)

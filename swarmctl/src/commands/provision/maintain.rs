@@ -5,6 +5,7 @@ mod plan;
 mod plan_tests;
 mod turn;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use swarm_proto::v1;
@@ -192,12 +193,28 @@ fn check_start(snapshot: &Snapshot, members: &[Member], args: &MaintainArgs) -> 
 }
 
 async fn read_snapshot(manager: &Client) -> Result<Snapshot> {
+    read_snapshot_with(manager, manager.snapshot().list_tasks()).await
+}
+
+/// Returns all tasks of the services that have a container on the node.
+async fn tasks_around(manager: &Client, node_id: &str) -> Result<Vec<v1::Task>> {
+    let request = || v1::ListTasksRequest { node_id: node_id.to_owned(), ..Default::default() };
+    let own = manager.retry(|| async { manager.tasks().list(request()).await }).await?.into_inner().tasks;
+    let services: BTreeSet<_> = own.iter().filter(|it| it.has_container()).map(|it| &it.service_id).collect();
+    Ok(futures_util::future::try_join_all(services.into_iter().map(|id| manager.tasks_of(id)))
+        .await?
+        .concat())
+}
+
+async fn read_snapshot_with(
+    manager: &Client,
+    tasks: impl Future<Output = Result<Vec<v1::Task>>>,
+) -> Result<Snapshot> {
     let read = async {
         let nodes = health::list_nodes(manager).await?;
         let services = manager.retry(|| async { manager.services().list(v1::ListServicesRequest {}).await });
         let services = services.await?.into_inner().services;
-        let tasks = manager.retry(|| async { manager.tasks().list(v1::ListTasksRequest::default()).await });
-        let tasks = tasks.await?.into_inner().tasks;
+        let tasks = tasks.await?;
         let overview =
             manager.retry(|| async { manager.overview().get(v1::GetOverviewRequest::default()).await });
         Ok(Snapshot { nodes, services, tasks, overview: overview.await?.into_inner() })

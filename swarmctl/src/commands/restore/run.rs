@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use swarm_client::is_transient;
 use swarm_model::RestoreRun;
 use swarm_model::restore::plan::StoredBackup;
 use swarm_proto::v1;
@@ -10,7 +11,7 @@ use swarm_proto::v1::start_restore_request::Target;
 use super::older_clusters;
 use super::plan::{Step, check_identity};
 use crate::commands::volume::moving::ProgressLine;
-use crate::connection::client::{Client, is_transient};
+use crate::connection::client::Client;
 use crate::connection::older_managers;
 use crate::connection::task_stream::undo;
 use crate::display::output::{format_size, time_ago};

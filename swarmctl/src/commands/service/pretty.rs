@@ -118,7 +118,7 @@ fn format_mode(service: &v1::Service, spec: &v1::ServiceSpec) -> String {
     let (mode, running, desired) =
         (Mode::from_spec(spec).name(), service.running_tasks, service.desired_tasks);
     match service.completed_tasks {
-        None if service.asleep => format!("{mode}, asleep"),
+        None if service.is_asleep() => format!("{mode}, asleep"),
         None => format!("{mode}, {running} of {desired} running"),
         Some(completed) => format!("{mode}, {completed} of {desired} completed, {running} running"),
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use swarm_client::Watch;
 use swarm_model::{RestoreRun, VolumeHold};
 use swarm_proto::v1;
 use tokio::time::sleep;
@@ -18,8 +19,6 @@ use crate::progress;
 use crate::services::reruns::RunOutcome;
 use crate::services::{self, control};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
 pub struct Hold<'a> {
     client: &'a Client,
     /// The services that may run a task with the volumes.
@@ -33,7 +32,8 @@ impl<'a> Hold<'a> {
     pub async fn plan(client: &'a Client, users: &BTreeSet<&String>, timeout: Duration) -> Result<Self> {
         let mut services = Vec::new();
         for service in &client.list_services().await? {
-            let Some(spec) = service.spec.as_ref().filter(|spec| !spec.stopped && users.contains(&spec.name))
+            let Some(spec) =
+                service.spec.as_ref().filter(|spec| !service.is_stopped() && users.contains(&spec.name))
             else {
                 continue;
             };
@@ -69,7 +69,7 @@ impl<'a> Hold<'a> {
             let request =
                 v1::UpdateHoldRequest { id: id.clone(), event: event.into(), volume: String::new() };
             let sent = client.retry(|| async { client.volumes().update_hold(request.clone()).await }).await;
-            if sent.is_err_and(|it| crate::connection::client::is_transient(&it))
+            if sent.is_err_and(|it| swarm_client::is_transient(&it))
                 && is_run_by_leader
                 && event == v1::HoldEvent::Finish
             {
@@ -93,11 +93,14 @@ impl<'a> Hold<'a> {
             }
             replace(id).await?;
             // This also starts dependencies and failed services. The held services follow when the hold ends.
-            let specs = client.list_services().await?.into_iter().filter_map(|it| it.spec);
-            let names: Vec<_> = specs
-                .filter(|it| !it.stopped && self.services.contains(&it.name))
-                .map(|it| it.name)
-                .collect();
+            let specs = client
+                .list_services()
+                .await?
+                .into_iter()
+                .filter(|it| !it.is_stopped())
+                .filter_map(|it| it.spec);
+            let names: Vec<_> =
+                specs.filter(|it| self.services.contains(&it.name)).map(|it| it.name).collect();
             control::start(client, &names, &WaitArgs { detach: true, ..*wait }).await.map_err(not_started)
         };
         let result = tokio::select! {
@@ -113,7 +116,7 @@ impl<'a> Hold<'a> {
         if is_run_by_leader && result.as_ref().is_err_and(Failure::has_hint) {
             return result;
         }
-        result.map_err(|it| it.hint(format!("fix the cause and {advice}. The services stay stopped while the data is mixed; see swarmctl status")))?;
+        result.map_err(|it| it.hint(format!("fix the cause and {advice}. If only some data was replaced, the services stay stopped; see swarmctl status")))?;
         self.await_start().await.map_err(not_started)
     }
 
@@ -141,14 +144,17 @@ impl<'a> Hold<'a> {
         }
         for name in &self.services {
             let service = services::get(self.client, name).await?;
-            while !self.client.tasks_of(&service.id).await?.iter().all(v1::Task::has_ended) {
-                if !self.wait.timeout.is_zero() && started_at.elapsed() > self.wait.timeout {
-                    return Err(Failure::new(
-                        FailureCode::Timeout,
-                        format!("timed out waiting for service {name} to stop"),
-                    ));
-                }
-                sleep(POLL_INTERVAL).await;
+            let timeout = if self.wait.timeout.is_zero() { Duration::MAX } else { self.wait.timeout };
+            let mut watch = Watch::service(self.client, &service.id).await?;
+            if watch
+                .wait_for_tasks(timeout.saturating_sub(started_at.elapsed()), |it| !it.has_ended())
+                .await?
+                .is_some()
+            {
+                return Err(Failure::new(
+                    FailureCode::Timeout,
+                    format!("timed out waiting for service {name} to stop"),
+                ));
             }
             println!("{name}");
         }

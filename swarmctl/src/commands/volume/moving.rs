@@ -124,10 +124,7 @@ async fn wait_until_running(client: &Client, volume: &v1::Volume) -> bool {
         if let Ok(response) = client.services().list(v1::ListServicesRequest {}).await {
             let services = response.into_inner().services;
             let uses_volume = |service: &&v1::Service| {
-                service
-                    .spec
-                    .as_ref()
-                    .is_some_and(|spec| !spec.stopped && volume.services.contains(&spec.name))
+                service.spec.as_ref().is_some_and(|spec| volume.services.contains(&spec.name))
             };
             if services.iter().filter(uses_volume).all(|it| {
                 it.running_tasks > 0 || it.desired_tasks == 0 || it.current_lifecycle().stops_tasks()

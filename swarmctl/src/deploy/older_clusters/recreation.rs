@@ -4,6 +4,8 @@
 
 use std::collections::BTreeSet;
 
+use swarm_client::container::replica_count;
+use swarm_client::{Container, ProjectState};
 use swarm_compose::cluster::Stack;
 use swarm_model::{SystemFields, TaskSpec};
 use swarm_proto::v1;
@@ -11,7 +13,6 @@ use tonic::Code;
 
 use crate::cli::UpOptions;
 use crate::connection::client::Client;
-use crate::containers::{Container, ProjectState, replica_count};
 use crate::failure::{Failure, Result};
 
 /// Applies `--no-recreate` and `--no-start`, and keeps the tasks of scaled services. Returns whether `request` changed.
@@ -28,7 +29,7 @@ pub async fn adjust(
     else {
         return Ok(false);
     };
-    let state = ProjectState::fetch(client, &planned.name).await?;
+    let state = crate::containers::fetch(client, &planned.name).await?;
     let deployed = |spec: &v1::ServiceSpec| state.service(&spec.name)?.spec.as_ref();
     let mut kept = planned.services.clone();
     for spec in &mut kept {
@@ -58,7 +59,7 @@ pub async fn adjust(
         let is_replaced = replaced.contains(&new.name);
         let is_up = |service: &v1::Service| {
             let is_scheduled = service.spec.as_ref().is_some_and(|it| it.schedule.is_some() && !it.stopped);
-            service.asleep || is_scheduled || state.containers_of(service).iter().any(Container::is_up)
+            service.is_asleep() || is_scheduled || state.containers_of(service).iter().any(Container::is_up)
         };
         let is_recreated = |name: &str| {
             replaced.contains(name)

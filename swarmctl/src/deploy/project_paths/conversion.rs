@@ -3,6 +3,7 @@
 
 use std::path::Path;
 
+use swarm_client::container::is_one_off;
 use swarm_compose::cluster::{self, Stack};
 use swarm_model::SystemFields;
 use swarm_proto::v1::{self, StoredCopyOutcome};
@@ -10,7 +11,6 @@ use swarm_proto::v1::{self, StoredCopyOutcome};
 use super::MountHolds;
 use crate::cli::{RunTarget, StackSpecArgs};
 use crate::connection::client::Client;
-use crate::containers::is_one_off;
 use crate::deploy::seed_volumes::stored_copy::{self, Origin};
 use crate::deploy::seed_volumes::{self, Volumes, Workspace};
 use crate::failure::{Failure, Result};

@@ -48,7 +48,7 @@ pub async fn list(client: &Client, volume: &v1::Volume) -> Result<Vec<VolumeMoun
         for mount in container.mounts.iter().filter(|mount| mount.kind == kind) {
             let tasks = client.tasks_of(&service.id).await?;
             let is_held = service.current_lifecycle() == swarm_model::Lifecycle::ImportingVolume;
-            let is_idle = (spec.stopped || is_held || service.desired_tasks == 0)
+            let is_idle = (service.is_stopped() || is_held || service.desired_tasks == 0)
                 && !tasks.iter().any(v1::Task::has_container);
             let is_writer = |task: &v1::Task| {
                 !mount.read_only

@@ -26,8 +26,7 @@ impl Fixture {
             status: Some(status),
             ..Default::default()
         };
-        let event = v1::WatchEvent { index: 1, event: Some(Event::Task(task)) };
-        self.0.apply(event, Instant::now());
+        self.0.apply(&Event::Task(task), Instant::now());
         self
     }
 

@@ -8,7 +8,7 @@ use futures_util::stream::{self, StreamExt};
 use swarm_model::{PortMode, PortRange, PortSpec, ProxyOptions, Route};
 use swarm_proto::{port_address, v1};
 
-use crate::cluster_watch::{ClusterWatcher, MAX_MESSAGE_BYTES, QueryError};
+use crate::cluster_watch::{ClusterWatcher, QueryError};
 use crate::polled::{Fetched, LIST_MAX_AGE, Polled};
 use crate::queries;
 
@@ -105,10 +105,9 @@ impl ApplicationDetails {
 }
 
 async fn ingress(cluster: ClusterWatcher) -> Result<Ingress, QueryError> {
-    let mut nodes =
-        v1::nodes_client::NodesClient::new(cluster.channel()).max_decoding_message_size(MAX_MESSAGE_BYTES);
+    let mut nodes = cluster.api.nodes();
     let nodes = cluster.query(nodes.list(v1::ListNodesRequest::default())).await?.nodes;
-    let mut clusters = v1::clusters_client::ClustersClient::new(cluster.channel());
+    let mut clusters = cluster.api.clusters();
     // Older managers do not support this call, and use the default ports.
     let proxy = cluster.query(clusters.get_proxy(v1::GetProxyRequest {})).await.ok();
     let proxy = proxy.and_then(|it| it.options?.try_into().ok()).unwrap_or_default();

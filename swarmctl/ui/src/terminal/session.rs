@@ -12,11 +12,11 @@ use std::time::Duration;
 use futures_util::{SinkExt, StreamExt};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
+use swarm_client::Api;
 use swarm_proto::task_stream::QUEUE_CAPACITY;
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 use swarm_proto::v1::from_task::Message as TaskReply;
-use swarm_proto::v1::task_streams_client::TaskStreamsClient;
 use swarm_proto::v1::to_task::Message as TaskRequest;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -24,7 +24,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
 use tonic::Status;
-use tonic::transport::Channel;
 
 use super::MAX_TERMINALS;
 use crate::cluster_watch::ErrorFormatter;
@@ -77,7 +76,7 @@ impl SessionError {
 
 /// Runs a shell and returns its exit code. Any other return drops the task stream, so the node hangs up the shell.
 pub async fn run(
-    channel: &Channel,
+    api: &Api,
     socket: &mut Socket,
     task: String,
     size: v1::WindowSize,
@@ -92,7 +91,7 @@ pub async fn run(
     };
     let begin = v1::BeginTaskStream { task, what: Some(What::Exec(command)) };
     send_to_task(&requests, TaskRequest::Begin(begin)).await?;
-    let mut client = TaskStreamsClient::new(channel.clone());
+    let mut client = api.task_streams();
     let response = timeout(MANAGER_TIMEOUT, client.exec(ReceiverStream::new(queue))).await;
     let mut replies =
         response.map_err(|_| SessionError::TimedOut)?.map_err(SessionError::Cluster)?.into_inner();

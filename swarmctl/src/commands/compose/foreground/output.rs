@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use swarm_client::ProjectState;
+use swarm_client::container::is_one_off;
 use swarm_proto::v1;
 
 use super::POLL_INTERVAL;
@@ -12,7 +14,6 @@ use crate::cli::{DeployArgs, ForegroundArgs, LogDisplayArgs};
 use crate::commands::compose::logs::is_detached;
 use crate::commands::logs::{self, LogFollower};
 use crate::connection::client::Client;
-use crate::containers::{ProjectState, is_one_off};
 use crate::deploy::project;
 use crate::display::output::rfc3339;
 use crate::failure::Result;
@@ -105,7 +106,7 @@ impl<'a> Output<'a> {
     pub async fn finish(mut self, run: &ForegroundRun) -> Vec<v1::Task> {
         let state = self
             .follower
-            .print_during(ProjectState::fetch(self.client, self.stack))
+            .print_during(crate::containers::fetch(self.client, self.stack))
             .await
             .unwrap_or_default();
         self.follow_new_tasks(run, &state);

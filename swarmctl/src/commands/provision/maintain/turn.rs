@@ -6,7 +6,7 @@ use swarm_proto::v1;
 use tokio::time::Instant;
 
 use super::plan::{self, Baseline, Preparation, Snapshot};
-use super::{Member, read_snapshot};
+use super::{Member, read_snapshot_with, tasks_around};
 use crate::cli::{MaintainArgs, RebootPolicy};
 use crate::commands::node_drain::format_names;
 use crate::commands::provision::health::{self, HealthGoal};
@@ -192,11 +192,14 @@ impl<'a> Turn<'a> {
 
     /// Waits until the tasks have left the node, and returns those that cannot.
     async fn wait_for_drain(&self) -> Result<Vec<String>> {
-        let remaining =
-            async || match read_snapshot(self.manager).await?.remaining_tasks(&self.member.node_id) {
+        let node_id = &self.member.node_id;
+        let remaining = async || {
+            let tasks = tasks_around(self.manager, node_id).await?;
+            match (Snapshot { tasks, ..Snapshot::default() }).remaining_tasks(node_id) {
                 (moving, immovable) if moving.is_empty() => Ok(immovable),
                 (moving, _) => Err(Failure::failed(format!("still running: {}", format_names(&moving)))),
-            };
+            }
+        };
         self.poll("the drain", async || {
             if remaining().await?.is_empty() {
                 return Ok(Vec::new());
@@ -238,7 +241,10 @@ impl<'a> Turn<'a> {
     }
 
     async fn check_services(&self) -> Result<()> {
-        match &read_snapshot(self.manager).await?.unhealthy_services(self.baseline)[..] {
+        match &read_snapshot_with(self.manager, async { Ok(Vec::new()) })
+            .await?
+            .unhealthy_services(self.baseline)[..]
+        {
             [] => Ok(()),
             unhealthy => Err(Failure::failed(format_names(unhealthy))),
         }

@@ -130,7 +130,7 @@ fn with_undo_command(
 fn headline_text(state: &TopState, subject: &v1::Subject) -> String {
     match (explanation(state), state.service(&subject.id)) {
         (Some(details), _) if !details.verdict.is_empty() => details.label(),
-        (_, Some(service)) if service.asleep => format!("{}: asleep", service.name),
+        (_, Some(service)) if service.is_asleep() => format!("{}: asleep", service.name),
         (_, Some(service)) => format!("{}: {} of {} running", service.name, service.running, service.desired),
         _ => subject.name.clone(),
     }

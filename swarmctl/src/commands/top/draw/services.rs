@@ -108,7 +108,7 @@ fn add_service(row: Row, at: usize, name: usize, service: &v1::ServiceSummary, s
     let (mark, style) = match () {
         () if service.has_problem => ("✕", ERROR),
         () if is_changing => ("◐", IN_PROGRESS),
-        () if service.asleep => ("z", DIM),
+        () if service.is_asleep() => ("z", DIM),
         () => ("", PLAIN),
     };
     let short = strip_stack_prefix(&service.name, &service.stack);

@@ -1,0 +1,83 @@
+//! Stops, starts and edits services. Each function begins with the service as its caller has last read it.
+
+use swarm_model::STATE_FORMAT;
+use swarm_proto::v1;
+use tonic::{Code, Status};
+
+use crate::api::Api;
+
+/// The maximum number of attempts at an update that conflicts with concurrent changes to the service.
+const MAX_UPDATE_ATTEMPTS: u32 = 5;
+
+pub struct Edited {
+    pub before: v1::ServiceSpec,
+    pub service: v1::Service,
+    pub warnings: Vec<String>,
+}
+
+pub async fn get(api: &Api, name: &str) -> Result<v1::Service, Status> {
+    Ok(api.services().get(v1::GetServiceRequest { service: name.to_owned() }).await?.into_inner())
+}
+
+pub async fn wake(api: &Api, name: &str) -> Result<v1::Service, Status> {
+    Ok(api.services().wake(v1::GetServiceRequest { service: name.to_owned() }).await?.into_inner())
+}
+
+/// Replaces the spec with the result of `change`. After a concurrent change, it reads the service and tries again.
+pub async fn try_edit<E: From<Status>, F: Future<Output = Result<v1::ServiceSpec, E>>>(
+    api: &Api,
+    mut service: v1::Service,
+    at_once: bool,
+    mut change: impl FnMut(v1::ServiceSpec) -> F,
+) -> Result<Edited, E> {
+    let mut attempts = 1;
+    loop {
+        let before = service.spec.unwrap_or_default();
+        let request = v1::UpdateServiceRequest {
+            service_id: service.id.clone(),
+            version: service.meta.map_or(0, |meta| meta.version),
+            spec: Some(change(before.clone()).await?),
+            knows_format: STATE_FORMAT,
+            at_once,
+        };
+        match api.services().update(request).await {
+            Err(status) if status.code() == Code::Aborted && attempts < MAX_UPDATE_ATTEMPTS => attempts += 1,
+            response => {
+                let v1::UpdateServiceResponse { service, warnings, .. } = response?.into_inner();
+                let service = service.ok_or_else(|| Status::internal("the manager returned no service"))?;
+                return Ok(Edited { before, service, warnings });
+            }
+        }
+        service = get(api, &service.id).await?;
+    }
+}
+
+async fn edit(
+    api: &Api,
+    service: &v1::Service,
+    change: impl Fn(&mut v1::ServiceSpec),
+) -> Result<Edited, Status> {
+    try_edit(api, service.clone(), false, |mut spec| {
+        change(&mut spec);
+        std::future::ready(Ok(spec))
+    })
+    .await
+}
+
+/// Marks the service as stopped. The managers then stop its tasks, after those of dependants that were marked earlier.
+pub async fn stop(api: &Api, service: &v1::Service) -> Result<Edited, Status> {
+    edit(api, service, |spec| spec.stopped = true).await
+}
+
+/// Lets a stopped service run, and applies `prepare` in the same update.
+pub async fn start(
+    api: &Api,
+    service: &v1::Service,
+    prepare: impl Fn(&mut v1::ServiceSpec),
+) -> Result<Edited, Status> {
+    edit(api, service, |spec| {
+        spec.stopped = false;
+        prepare(spec);
+    })
+    .await
+}
