@@ -37,7 +37,11 @@ const DATA_COMMANDS: [(&str, &str, bool); 8] = [
     ("swarmctl compose stop", "swarmctl volume import --force shop_data data.tar", false),
     ("swarmctl compose stop", "swarmctl volume restore --force shop_data --from $HOME/backups", false),
     (SPOIL, "swarmctl stack restore shop --yes --allow-partial --from $HOME/backups", false),
-    ("V=3 swarmctl up --monitor", "swarmctl stack rollback shop", true),
+    (
+        "V=3 swarmctl up --monitor; swarmctl stack ls --format {{.Revision}} >revision; swarmctl up",
+        "swarmctl stack rollback --to $(cat revision) shop",
+        true,
+    ),
     ("true", "swarmctl node update --label-add disk=ssd node-1", true),
     ("true", "swarmctl cluster update --trash-retention 48h", true),
     ("true", "swarmctl volume create spare", true),
@@ -50,7 +54,7 @@ fn an_interrupted_command_loses_nothing_and_can_be_repeated() {
 
 #[test]
 fn an_interrupted_data_command_can_be_repeated_within_a_minute() {
-    interrupt_each(&DATA_COMMANDS, &[2, 7], 60);
+    interrupt_each(&DATA_COMMANDS, &[1, 4, 7], 60);
 }
 
 /// `SWARM_CUT_POINTS=all` tries every point of every command.
