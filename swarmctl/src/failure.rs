@@ -154,7 +154,7 @@ impl From<tonic::Status> for Failure {
         if message == "transport error" {
             return Self::new(FailureCode::Unreachable, "lost the connection to the manager")
                 .cause(
-                    "the manager may be restarting, or may no longer accept this context's \
+                    "the network may be down, or the manager may be restarting, or may no longer accept this context's \
                      certificate after a root CA rotation",
                 )
                 .hint(

@@ -16,9 +16,9 @@ use std::ops::Range;
 use std::pin::Pin;
 use std::time::{Duration, Instant};
 
-use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::{self, BoxStream};
+use futures_util::{FutureExt, StreamExt};
 use swarm_client::watch::{Watch, WatchOptions};
 use swarm_model::ReadinessPolicy;
 use swarm_proto::v1;
@@ -261,6 +261,12 @@ impl ProgressWatcher {
                 return Ok(());
             }
         }
+    }
+
+    /// Applies the changes that have already arrived, e.g. after an outage of the network.
+    pub fn catch_up(&mut self) {
+        let until = Instant::now() + REDRAW_INTERVAL;
+        while Instant::now() < until && matches!(self.next().now_or_never(), Some(Ok(()))) {}
     }
 
     fn draw(&mut self) {

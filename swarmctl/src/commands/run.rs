@@ -77,6 +77,7 @@ pub async fn run_once(client: &Client, mut spec: v1::ServiceSpec, args: &RunOpti
         return Err(Failure::usage("cannot use -t: stdin is not a terminal").hint("retry without -t"));
     }
     let should_attach = args.interactive || container.tty;
+    let has_terminal = container.tty;
     container.open_stdin = should_attach;
     // Signals are caught before the service is created, so that no signal can prevent its removal.
     let mut signals = TerminationSignals::install()?;
@@ -97,8 +98,14 @@ pub async fn run_once(client: &Client, mut spec: v1::ServiceSpec, args: &RunOpti
         Ok(Some(SessionOutcome::Rejected(_)) | None) => follow_logs(client, &service.id, args, signals).await,
         Err(failure) => Err(failure),
     };
-    if outcome.is_err() && link::was_lost() {
-        let hint = format!("swarmctl service logs {name}; when it has ended: swarmctl service rm {name}");
+    // The loss of a manager must not end a migration.
+    if outcome
+        .as_ref()
+        .is_err_and(|it| link::was_lost() || it.code == FailureCode::Unreachable && !has_terminal)
+    {
+        let hint = format!(
+            "the container may still run: swarmctl service logs {name}; when it has ended: swarmctl service rm {name}"
+        );
         return outcome.map_err(|failure| exec::explain_lost_link(failure).hint(hint));
     }
     // A container that still runs, e.g. after a signal, must not outlive the command.

@@ -299,6 +299,7 @@ async fn watch_rollout(
         is_held = watcher.is_canary_waiting() && !watcher.has_rolled_back(started_at);
         stack = get(client, &name).await?;
     }
+    watcher.catch_up();
     watcher.finish();
     file_rollbacks::await_files(client, &stack).await;
     Ok(Some(stack))

@@ -46,16 +46,33 @@ pub async fn run(client: &Client, project: &ProjectArgs, args: &ComposeEventsArg
             return Ok(());
         }
         watch.refresh().await?;
-        deployed.state = ProjectState::from_watch(&deployed.state.stack, &watch);
+        let tasks =
+            Vec::from_iter(watch.tasks.values().map(|it| with_known_status(it, deployed.state.task(&it.id))));
+        deployed.state = ProjectState::new(&deployed.state.stack, watch.services.values(), &tasks);
     }
+}
+
+/// A task that has ended has no restart count, and a new leader shows a running task as assigned at first. Either
+/// would look like another start.
+fn with_known_status(task: &v1::Task, before: Option<&v1::Task>) -> v1::Task {
+    let mut task = task.clone();
+    let Some(before) = before else { return task };
+    if is_up(before) && task.state() <= v1::TaskState::Assigned {
+        task.status.clone_from(&before.status);
+    } else if task.has_ended() {
+        task.status.get_or_insert_default().restarts.get_or_insert(before.container_restarts());
+    }
+    task
 }
 
 fn events_of(state: &ProjectState, container: &Container<'_>) -> Vec<ContainerEvent> {
     let mut events = Vec::new();
     for task in state.tasks_of(container.service).filter(|task| task.slot == container.slot) {
         let Some(status) = &task.status else { continue };
-        let (run, has_exited) =
-            (task.container_restarts().count, task.has_ended() && status.exit_code.is_some());
+        let (run, has_exited) = (
+            task.container_restarts().count,
+            task.has_ended() && status.exit_code.is_some() && !task.container_restarts().is_waiting,
+        );
         let health = match status.health() {
             v1::HealthState::Healthy => Some("health_status: healthy"),
             v1::HealthState::Unhealthy => Some("health_status: unhealthy"),
@@ -72,7 +89,7 @@ fn events_of(state: &ProjectState, container: &Container<'_>) -> Vec<ContainerEv
                 task.container_restarts().last_exit_code,
             ),
             (has_started.then_some("start"), run, started_at, None),
-            (health.filter(|_| is_up(task)), run, status.at, None),
+            (health.filter(|_| is_up(task)), run, status.at.max(started_at + 1), None),
             (status.is_paused.then_some("pause"), run, status.at, None),
             (has_exited.then_some("die"), run, status.at, status.exit_code),
         ];
@@ -107,4 +124,26 @@ fn print(event: &ContainerEvent, as_json: bool) {
         time.replace('T', " ").trim_end_matches('Z'),
         attributes.join(", ")
     );
+}
+
+#[cfg(test)]
+mod tests {
+    use v1::TaskState::{Assigned, Running, Shutdown};
+
+    use super::*;
+
+    #[test]
+    fn a_restarted_container_keeps_its_run_at_its_end_and_under_a_new_leader() {
+        let task = |state: v1::TaskState, count: Option<u32>| {
+            let restarts = count.map(|count| v1::ContainerRestarts { count, ..Default::default() });
+            let status = v1::TaskStatus { state: state.into(), restarts, ..Default::default() };
+            v1::Task { status: Some(status), ..Default::default() }
+        };
+        for (state, expected) in [(Assigned, Running), (Shutdown, Shutdown)] {
+            assert_eq!(
+                with_known_status(&task(state, None), Some(&task(Running, Some(2)))),
+                task(expected, Some(2))
+            );
+        }
+    }
 }

@@ -9,6 +9,7 @@ use tun::Device;
 
 pub const MTU: u16 = 1_500;
 const MAX_QUEUED_PACKETS: usize = 20_000;
+const SYN_FLAG: u8 = 2;
 /// How soon the threads notice that the wire is gone.
 const READ_TIMEOUT: Duration = Duration::from_millis(200);
 
@@ -34,6 +35,10 @@ impl Wire {
     fn arrival(&mut self, packet: &[u8], is_from_laptop: bool) -> Option<Instant> {
         let tcp = packet.get(20..).filter(|tcp| tcp.len() >= 20 && packet[0] == 0x45 && packet[9] == 6)?;
         let port = u16::from_be_bytes(if is_from_laptop { [tcp[0], tcp[1]] } else { [tcp[2], tcp[3]] });
+        // The kernel may give the port of a cut connection to a new one.
+        if is_from_laptop && tcp[13] & SYN_FLAG != 0 {
+            self.cut_ports.remove(&port);
+        }
         if tcp.len() > usize::from(tcp[12] >> 4) * 4 && !self.cut_ports.contains(&port) {
             if let Some(turns) = self.turns_left.filter(|_| is_from_laptop && !self.laptop_sent_last) {
                 self.turns_left = turns.checked_sub(1);

@@ -76,3 +76,18 @@ fn commands_continue_without_a_gap_unless_their_account_is_removed() {
     cluster.ctl_ok(&["exec", "box", "sh", "-c", "test ! -e /complete"]);
     cluster.finish();
 }
+
+#[test]
+fn the_container_of_run_outlives_a_restart_of_the_manager() {
+    let mut cluster = Cluster::start(1).with_busybox();
+    let laptop = Laptop::connect(&cluster, "dora", "admin");
+    let mut command = laptop.command("run --name job --init busybox:1 sh -c 'echo started; exec sleep 1d'");
+    let log = cluster.path("run.log");
+    let mut run = command.stdout(std::fs::File::create(&log).unwrap()).spawn().unwrap();
+    swarm_tests::e2e::eventually("the output arrives", || {
+        swarm_tests::e2e::ensure(std::fs::read_to_string(&log).unwrap() == "started\n", "no output")
+    });
+    cluster.kill_and_restart(1);
+    assert_eq!(run.wait_bounded().unwrap().code(), Some(6));
+    cluster.wait_text(1, "exec job echo alive", 0, "alive");
+}
