@@ -80,6 +80,9 @@ fn interrupt_each(commands: &[(&str, &str, bool)], points: &[u32], max_locked_se
             }
             // No process may be left frozen.
             cluster.wait_output(1, "exec shop_db cat /proc/1/status", |it| !it.stdout.contains("(stopped)"));
+            // Each abandoned load may resume for a minute, so a long series of them reaches the limit of transfers.
+            let is_long_series = command.contains("image load") && turns > points[2];
+            let max_locked_seconds = if is_long_series { 60 } else { max_locked_seconds };
             laptop.ok(&format!(
                 "end=$(($(date +%s) + {max_locked_seconds}))
                 until {command}; do [ $(date +%s) -lt $end ] || exit 1; sleep 1; done; swarmctl up"
