@@ -51,6 +51,7 @@ impl Watch {
         let options = WatchOptions {
             service_id: service_id.to_owned(),
             needs_each_change: true,
+            keeps_known_status: true,
             open_timeout: Duration::ZERO,
             reopen_timeout: RECONNECT_TIMEOUT,
             may_retry: is_unavailable,
@@ -117,24 +118,12 @@ impl Watch {
         } else {
             newest_task(known.task.iter().chain([&task])).cloned()
         };
-        let mut after =
-            Container { service: Arc::clone(&known.service), spec: Arc::clone(&known.spec), task };
-        keep_known_status(known, &mut after);
+        let after = Container { service: Arc::clone(&known.service), spec: Arc::clone(&known.spec), task };
         self.set_container(after);
     }
 
     fn set_container(&mut self, after: Container) {
         let before = self.containers.insert(after.id().to_owned(), after.clone());
         self.changes.push_back(ContainerChange { before, after: Some(after) });
-    }
-}
-
-/// Keeps a running task's previous status, because a new leader shows it as assigned until its node has reported.
-fn keep_known_status(before: &Container, after: &mut Container) {
-    if before.task_id() == after.task_id()
-        && before.state().is_up()
-        && after.status().state() < v1::TaskState::Starting
-    {
-        after.task.clone_from(&before.task);
     }
 }

@@ -3,6 +3,7 @@
 //! [`prepare`] turns the project into a request and its planned changes. [`apply`] uploads data, sends the request and
 //! follows the rollout. Nothing here imports `commands`, which handles the arguments.
 
+mod addresses;
 pub mod apply;
 pub mod change_text;
 mod colocated_members;

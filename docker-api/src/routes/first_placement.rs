@@ -3,10 +3,8 @@
 //! The service is started with a label that holds its task back, and stopped again once the task has a node. That
 //! task's assignment then describes the container to the node, and the service stays there like any service with data.
 
-use std::time::Duration;
-
-use swarm_client::ContainerState;
 use swarm_client::standalone::newest_task;
+use swarm_client::{ContainerState, Watch};
 use swarm_model::SystemFields;
 use swarm_proto::v1;
 use tokio::time::Instant;
@@ -15,8 +13,6 @@ use super::lifecycle::{PLACEMENT_TIMEOUT, edit_service};
 use crate::cluster::Cluster;
 use crate::container::Container;
 use crate::error::{Error, Result};
-
-const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Returns the ID of a task whose node has the container's files.
 pub async fn task_with_files(cluster: &Cluster, container: &Container) -> Result<String> {
@@ -38,9 +34,11 @@ pub fn pin_to_node(spec: &mut v1::ServiceSpec) {
 /// Each step depends only on the current state, so concurrent copies and a concurrent start do not interfere.
 async fn place(cluster: Cluster, id: String) -> Result<String> {
     let deadline = Instant::now() + PLACEMENT_TIMEOUT;
+    let mut watch = Watch::service(&cluster, &id).await?;
     loop {
-        let service = cluster.service(&id).await?;
-        let task = newest_task(&cluster.list_tasks(&id).await?).cloned();
+        let service = watch.services.get(&id).cloned();
+        let service = service.ok_or_else(|| Error::not_found(format!("No such container: {id}")))?;
+        let task = newest_task(watch.tasks.values()).cloned();
         let status = task.as_ref().and_then(|task| task.status.clone()).unwrap_or_default();
         let mut spec = service.spec.unwrap_or_default();
         let (is_held, is_late) = (spec.labels.is_held(), Instant::now() >= deadline);
@@ -75,6 +73,6 @@ async fn place(cluster: Cluster, id: String) -> Result<String> {
             }
             Some(_) | None => {}
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        watch.refresh().await?;
     }
 }

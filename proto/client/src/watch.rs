@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::{Status, Streaming};
 
 use crate::api::{Api, RETRY_TIMEOUT, is_transient, retry_for};
+use crate::container::is_up;
 
 /// The longest wait of a refresh, so that callers also notice the passing of time.
 const MAX_IDLE_TIME: Duration = Duration::from_millis(100);
@@ -27,6 +28,8 @@ pub struct WatchOptions {
     pub service_id: String,
     /// Whether the caller needs each change more than states of one instant, for which older managers are polled.
     pub needs_each_change: bool,
+    /// Whether a running task keeps its status under a new leader. A verdict on a rollout must not rely on that status.
+    pub keeps_known_status: bool,
     pub open_timeout: Duration,
     pub reopen_timeout: Duration,
     pub may_retry: fn(&Status) -> bool,
@@ -38,6 +41,7 @@ impl Default for WatchOptions {
             stack: String::new(),
             service_id: String::new(),
             needs_each_change: false,
+            keeps_known_status: false,
             open_timeout: RETRY_TIMEOUT,
             reopen_timeout: RETRY_TIMEOUT,
             may_retry: is_transient,
@@ -48,6 +52,7 @@ impl Default for WatchOptions {
 pub struct Watch {
     /// The mutex only makes the watch `Sync`.
     updates: Mutex<BoxStream<'static, Result<Update, Status>>>,
+    keeps_known_status: bool,
     /// Why the last stream ended, while the watch reconnects.
     pub interruption: Option<Status>,
     pub services: BTreeMap<String, v1::Service>,
@@ -70,12 +75,18 @@ impl Watch {
     }
 
     pub async fn open(api: &Api, options: WatchOptions) -> Result<Self, Status> {
-        let limit = options.open_timeout;
+        let WatchOptions { open_timeout: limit, keeps_known_status, .. } = options;
         let mut source = Source { api: api.clone(), options, reader: None };
         let state = source.open(limit).await?;
         let updates = stream::unfold(source, |mut it| async move { Some((it.next().await, it)) });
         let (services, tasks) = Default::default();
-        let mut watch = Self { updates: Mutex::new(updates.boxed()), interruption: None, services, tasks };
+        let mut watch = Self {
+            updates: Mutex::new(updates.boxed()),
+            keeps_known_status,
+            interruption: None,
+            services,
+            tasks,
+        };
         state.into_iter().for_each(|event| watch.apply(event));
         Ok(watch)
     }
@@ -107,11 +118,15 @@ impl Watch {
                 self.interruption = Some(cause);
                 Ok(Vec::new())
             }
-            Update::Changes(events) => {
-                events.iter().cloned().for_each(|event| self.apply(event));
+            Update::Changes(mut events) => {
+                for event in &mut events {
+                    self.keep_known_status(event);
+                    self.apply(event.clone());
+                }
                 Ok(events)
             }
-            Update::State(state) => {
+            Update::State(mut state) => {
+                state.iter_mut().for_each(|event| self.keep_known_status(event));
                 let (services, tasks) = (std::mem::take(&mut self.services), std::mem::take(&mut self.tasks));
                 state.into_iter().for_each(|event| self.apply(event));
                 let tasks = tasks.into_keys().filter(|id| !self.tasks.contains_key(id));
@@ -154,6 +169,17 @@ impl Watch {
         awaited: impl Fn(&v1::Task) -> bool,
     ) -> Result<Option<v1::Task>, Status> {
         self.wait(limit, |it| Ok(it.tasks.values().find(|task| awaited(task)).cloned())).await
+    }
+
+    /// A new leader shows a running task as assigned until its node has reported, which would look like another start.
+    fn keep_known_status(&self, event: &mut Event) {
+        if let Event::Task(task) = event
+            && self.keeps_known_status
+            && task.state() < v1::TaskState::Starting
+            && let Some(known) = self.tasks.get(&task.id).filter(|it| is_up(it))
+        {
+            task.status.clone_from(&known.status);
+        }
     }
 
     fn apply(&mut self, event: Event) {

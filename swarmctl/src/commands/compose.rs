@@ -9,6 +9,7 @@ mod in_tasks;
 mod lifecycle;
 mod list;
 mod logs;
+mod older_clusters;
 mod one_off;
 mod ps;
 mod pull;

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use swarm_client::Watch;
 use swarm_proto::v1;
 
 use crate::connection::client::Client;
 use crate::failure::{Failure, Result};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A failure is only a warning, because the services were rolled back. `status` keeps reporting it.
 pub async fn await_files(client: &Client, stack: &v1::Stack) {
@@ -30,13 +30,13 @@ async fn await_volume(client: &Client, stack: &v1::Stack, volume: &str, rollback
         stack.services.contains(&it.name) && it.volume_mounts().any(|(_, name)| name == volume)
     };
     for service in client.list_services().await?.iter().filter(|it| it.spec.as_ref().is_some_and(mounts)) {
+        let mut watch = Watch::service(client, &service.id).await?;
         loop {
-            let tasks = client.tasks_of(&service.id).await?;
-            let running = tasks
-                .into_iter()
-                .find(|it| it.desired() == v1::DesiredState::Running && it.state() == v1::TaskState::Running);
-            match running.and_then(|it| it.status) {
-                Some(it) if it.settings_version < rollback => tokio::time::sleep(POLL_INTERVAL).await,
+            let is_running = |it: &&v1::Task| {
+                it.desired() == v1::DesiredState::Running && it.state() == v1::TaskState::Running
+            };
+            match watch.tasks.values().find(is_running).and_then(|it| it.status.clone()) {
+                Some(it) if it.settings_version < rollback => watch.refresh().await?,
                 Some(it) if !it.error.is_empty() => return Err(Failure::failed(it.error)),
                 Some(_) | None => break,
             }

@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use futures_util::future::OptionFuture;
 use swarm_client::watch::{Watch, WatchOptions};
-use swarm_model::{PortMode, PortRange};
+use swarm_proto::v1;
 use swarm_proto::v1::stack::State;
 use swarm_proto::v1::stack::revision::Outcome;
-use swarm_proto::{port_address, v1};
 use tonic::Code as Status;
 
-use super::change_text::short_name;
+use super::addresses::show_addresses;
 use super::{failure_logs, file_rollbacks, preview};
 use crate::cli::WaitArgs;
 use crate::cli::routes::is_server;
@@ -50,6 +50,32 @@ pub struct Rollout<'a> {
     pub until: FollowUntil,
 }
 
+pub struct FinishedRollout {
+    stack: v1::Stack,
+    /// Present if it was read in the same round trip as the stack.
+    state: Option<ClusterState>,
+}
+
+/// The input of the checks after a rollout.
+struct ClusterState {
+    lists: Client,
+    watch: Watch,
+}
+
+impl ClusterState {
+    async fn read(client: &Client, stack: &str) -> Result<Self> {
+        let it = client.live().snapshot();
+        let (watch, ..) = tokio::join!(
+            Watch::stack(&it, stack),
+            it.get_cluster(),
+            it.get_proxy(),
+            it.list_nodes(),
+            it.list_routes()
+        );
+        Ok(Self { watch: watch?, lists: it })
+    }
+}
+
 pub async fn follow(
     client: &Client,
     stack: v1::Stack,
@@ -63,21 +89,16 @@ pub async fn follow(
         eprintln!("{name} is being deployed   next: swarmctl stack ps {name}");
         return Ok(());
     }
-    let Some(stack) = await_rollout(client, stack, rollout, wait).await? else {
+    let Some(FinishedRollout { stack, state }) = await_rollout(client, stack, rollout, wait).await? else {
         eprintln!(
             "the deployment of {name} is not finished and continues in the cluster   next: swarmctl stack ps {name}"
         );
         return Ok(());
     };
-    let client = &client.snapshot();
-    let (watch, ..) = tokio::join!(
-        Watch::stack(client, &name),
-        client.get_cluster(),
-        client.get_proxy(),
-        client.list_nodes(),
-        client.list_routes()
-    );
-    let mut watch = watch?;
+    let ClusterState { lists: ref client, mut watch } = match state {
+        Some(state) => state,
+        None => ClusterState::read(client, &name).await?,
+    };
     let services = services_of(&watch, &stack);
     check_health(&mut watch, &stack, &services).await?;
     let is_unchanged = |service: &&v1::Service| {
@@ -141,10 +162,10 @@ pub async fn await_rollout(
     stack: v1::Stack,
     rollout: &Rollout<'_>,
     wait: &WaitArgs,
-) -> Result<Option<v1::Stack>> {
+) -> Result<Option<FinishedRollout>> {
     let is_finished = matches!(stack.state(), State::Done | State::RolledBack);
     if is_finished && rollout.changes.is_empty() {
-        Ok(Some(stack))
+        Ok(Some(FinishedRollout { stack, state: None }))
     } else {
         watch_rollout(client, stack, rollout, wait).await
     }
@@ -235,11 +256,11 @@ async fn watch_rollout(
     mut stack: v1::Stack,
     rollout: &Rollout<'_>,
     wait: &WaitArgs,
-) -> Result<Option<v1::Stack>> {
+) -> Result<Option<FinishedRollout>> {
     let name = stack.name.clone();
     let (mut watcher, until) = start_watcher(client, &stack, rollout, wait).await?;
     let (started_at, mut log_tail) = (stack.meta.unwrap_or_default().updated_at, None);
-    let (own, mut has_settled, mut is_held) = (stack.clone(), false, false);
+    let (own, mut has_settled, mut is_held, mut state) = (stack.clone(), false, false, None);
     let mut crashes = failure_logs::CrashReporter::new(started_at, wait);
     loop {
         check_not_superseded(&own, &stack)?;
@@ -297,12 +318,14 @@ async fn watch_rollout(
                 && !watcher.has_rolled_back(started_at);
         }
         is_held = watcher.is_canary_waiting() && !watcher.has_rolled_back(started_at);
-        stack = get(client, &name).await?;
+        let final_state = OptionFuture::from(has_settled.then(|| ClusterState::read(client, &name)));
+        let results = tokio::join!(get(client, &name), final_state);
+        (stack, state) = (results.0?, results.1);
     }
     watcher.catch_up();
     watcher.finish();
     file_rollbacks::await_files(client, &stack).await;
-    Ok(Some(stack))
+    Ok(Some(FinishedRollout { stack, state: state.transpose()? }))
 }
 
 /// Fails if another deployment has replaced `own`, the one being followed. Its automatic rollback does not count.
@@ -360,54 +383,6 @@ pub async fn await_removal(
     }
 }
 
-async fn show_addresses(
-    client: &Client,
-    stack: &v1::Stack,
-    services: &[v1::Service],
-    urls: &RouteUrls,
-) -> Result<()> {
-    for service in services {
-        for route in crate::cli::routes::from_service(service) {
-            println!("{}  {}", short_name(&stack.name, service.name()), urls.describe(&route));
-        }
-    }
-    let published: Vec<_> = services.iter().filter(|service| !service.ports.is_empty()).collect();
-    if published.is_empty() {
-        return Ok(());
-    }
-    let nodes = client.list_nodes().await?;
-    let node = port_address::node_address(&nodes).unwrap_or("NODE");
-    for service in published {
-        let service_label = short_name(&stack.name, service.name());
-        for range in PortRange::group(&crate::progress::published_ports::from_wire(&service.ports)) {
-            println!("{service_label}  {}", format_address(node, &range));
-        }
-    }
-    Ok(())
-}
-
-fn format_address(node: &str, range: &PortRange<'_>) -> String {
-    let port = range.first;
-    let reachability = match port.mode {
-        PortMode::Host => "on the nodes that run its tasks",
-        PortMode::Ingress if port.host_ips.is_empty() => "on any node",
-        PortMode::Ingress if port.host_ips.iter().all(std::net::IpAddr::is_loopback) => {
-            "only from localhost, on any node"
-        }
-        PortMode::Ingress => "on the nodes with that address",
-    };
-    let scheme = port_address::url_scheme(range);
-    match range.published_ports() {
-        Some(published) if port.mode == PortMode::Host && port.host_ips.is_empty() => {
-            format!("port {published}, {reachability}")
-        }
-        _ => {
-            let urls: Vec<_> = range.endpoints(node).iter().map(|it| format!("{scheme}{it}")).collect();
-            format!("{}   ({reachability})", urls.join(" "))
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -424,23 +399,5 @@ mod tests {
         assert!(!is_own(stack(4, State::RolledBack)));
         let meta = Some(v1::Meta { created_at: 1, ..Default::default() });
         assert!(!is_own(v1::Stack { meta, ..stack(2, State::Done) }));
-    }
-
-    #[test]
-    fn http_ports_are_shown_with_a_url_scheme() {
-        let shown = |text: &str| {
-            let ports =
-                crate::progress::published_ports::from_wire(&crate::cli::parse::ports(text).expect("a port"));
-            format_address("10.0.0.1", &PortRange::group(&ports)[0])
-        };
-        assert_eq!(shown("[::1]:8080:80"), "http://[::1]:8080   (only from localhost, on any node)");
-        assert_eq!(shown("70-79:70-79/udp"), "udp://10.0.0.1:70-79   (on any node)");
-        assert_eq!(shown("8080:80"), "http://10.0.0.1:8080   (on any node)");
-        assert_eq!(shown("443:443"), "https://10.0.0.1:443   (on any node)");
-        assert_eq!(shown("5433:5432"), "10.0.0.1:5433   (on any node)");
-        assert_eq!(
-            shown("published=53,target=53,protocol=udp,mode=host"),
-            "port 53, on the nodes that run its tasks"
-        );
     }
 }

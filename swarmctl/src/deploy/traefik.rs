@@ -20,13 +20,13 @@ pub async fn unserved_labels_warning(
     if traefik::runs_traefik(project) || traefik::translate(project, &hosts).is_empty() {
         return Ok(None);
     }
-    let list = || async { client.services().list(v1::ListServicesRequest {}).await };
-    let services = client.retry(list).await?.into_inner().services;
     let is_replaced = |spec: &v1::ServiceSpec| stack.services.values().any(|it| it.spec.name == spec.name);
-    for spec in services.into_iter().filter_map(|service| service.spec).filter(|spec| !is_replaced(spec)) {
+    for service in client.snapshot().list_services().await? {
+        let is_stopped = service.is_stopped();
+        let Some(spec) = service.spec.filter(|spec| !is_replaced(spec)) else { continue };
         let container = spec.task.and_then(|task| task.container).unwrap_or_default();
         let image = container.image.unwrap_or_default().name;
-        if !spec.stopped && traefik::is_traefik(&image, container.args.iter().map(String::as_str)) {
+        if !is_stopped && traefik::is_traefik(&image, container.args.iter().map(String::as_str)) {
             return Ok(None);
         }
         hosts.extend(spec.routes.into_iter().map(|route| route.host));

@@ -128,6 +128,13 @@ impl Run<'_> {
                 )
             })
             .unzip();
+        for (part, script, changes, round_trip) in [
+            ("an SSH login alone", "ssh server true", false, ROUND_TRIP),
+            ("up_changed without delay", "swarmctl up", true, Duration::ZERO),
+        ] {
+            let time = self.time(script, changes, round_trip);
+            self.report.row(part, format!("{time:.2?}"), "one run, as a part of the next row".to_owned());
+        }
         self.report.compare_with_docker("up_changed over SSH", "ssh_up", &ours, &theirs)
     }
 

@@ -62,3 +62,20 @@ async fn older_managers_give_each_change_or_whole_states() {
         assert_eq!(ids(&watch), expected);
     }
 }
+
+#[tokio::test]
+async fn a_running_task_keeps_its_status_under_a_new_leader_only_on_request() {
+    use v1::TaskState::{Assigned, Running};
+    let state = |state: v1::TaskState| {
+        let status = Some(v1::TaskStatus { state: state.into(), ..Default::default() });
+        let events = vec![message(Event::Task(v1::Task { status, ..Default::default() }))];
+        vec![Event::Batch(v1::WatchBatch { events, is_partial: false })]
+    };
+    for (keeps, expected) in [(true, Running), (false, Assigned)] {
+        let mut watch = open([state(Running), state(Assigned)], false).await.unwrap();
+        watch.keeps_known_status = keeps;
+        watch.next().await.unwrap();
+        watch.next().await.unwrap();
+        assert_eq!(watch.tasks[""].state(), expected);
+    }
+}

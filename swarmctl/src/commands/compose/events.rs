@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::json;
 use swarm_client::container::{is_one_off, is_up};
+use swarm_client::watch::WatchOptions;
 use swarm_client::{Container, ProjectState, Watch};
 use swarm_proto::v1;
 
@@ -33,7 +34,9 @@ pub async fn run(client: &Client, project: &ProjectArgs, args: &ComposeEventsArg
         (time("--since", &args.since)?.unwrap_or(u64::MAX), time("--until", &args.until)?);
     let mut deployed = DeployedServices::find_in_cluster(client, project, &args.services).await?;
     let mut seen: BTreeSet<EventKey> = BTreeSet::new();
-    let mut watch = Watch::stack(client, &deployed.state.stack).await?;
+    let stack = deployed.state.stack.clone();
+    let mut watch =
+        Watch::open(client, WatchOptions { stack, keeps_known_status: true, ..Default::default() }).await?;
     loop {
         let containers = deployed.containers();
         let regular = containers.iter().filter(|it| !is_one_off(it.service));
@@ -46,20 +49,17 @@ pub async fn run(client: &Client, project: &ProjectArgs, args: &ComposeEventsArg
             return Ok(());
         }
         watch.refresh().await?;
-        let tasks =
-            Vec::from_iter(watch.tasks.values().map(|it| with_known_status(it, deployed.state.task(&it.id))));
+        let tasks = Vec::from_iter(
+            watch.tasks.values().map(|it| with_known_restarts(it, deployed.state.task(&it.id))),
+        );
         deployed.state = ProjectState::new(&deployed.state.stack, watch.services.values(), &tasks);
     }
 }
 
-/// A task that has ended has no restart count, and a new leader shows a running task as assigned at first. Either
-/// would look like another start.
-fn with_known_status(task: &v1::Task, before: Option<&v1::Task>) -> v1::Task {
+/// A task that has ended has no restart count, which would look like another start.
+fn with_known_restarts(task: &v1::Task, before: Option<&v1::Task>) -> v1::Task {
     let mut task = task.clone();
-    let Some(before) = before else { return task };
-    if is_up(before) && task.state() <= v1::TaskState::Assigned {
-        task.status.clone_from(&before.status);
-    } else if task.has_ended() {
+    if let Some(before) = before.filter(|_| task.has_ended()) {
         task.status.get_or_insert_default().restarts.get_or_insert(before.container_restarts());
     }
     task
@@ -128,22 +128,18 @@ fn print(event: &ContainerEvent, as_json: bool) {
 
 #[cfg(test)]
 mod tests {
-    use v1::TaskState::{Assigned, Running, Shutdown};
+    use v1::TaskState::{Running, Shutdown};
 
     use super::*;
 
     #[test]
-    fn a_restarted_container_keeps_its_run_at_its_end_and_under_a_new_leader() {
+    fn a_restarted_container_keeps_its_run_at_its_end() {
         let task = |state: v1::TaskState, count: Option<u32>| {
             let restarts = count.map(|count| v1::ContainerRestarts { count, ..Default::default() });
             let status = v1::TaskStatus { state: state.into(), restarts, ..Default::default() };
             v1::Task { status: Some(status), ..Default::default() }
         };
-        for (state, expected) in [(Assigned, Running), (Shutdown, Shutdown)] {
-            assert_eq!(
-                with_known_status(&task(state, None), Some(&task(Running, Some(2)))),
-                task(expected, Some(2))
-            );
-        }
+        let ended = with_known_restarts(&task(Shutdown, None), Some(&task(Running, Some(2))));
+        assert_eq!(ended, task(Shutdown, Some(2)));
     }
 }

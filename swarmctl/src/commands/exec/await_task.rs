@@ -5,6 +5,7 @@
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
+use swarm_client::Watch;
 use swarm_proto::v1;
 
 use crate::connection::client::Client;
@@ -18,7 +19,6 @@ const STUCK_TASK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for the replacement of an outdated task that still runs.
 const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 const NOTICE_AFTER: Duration = Duration::from_secs(3);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The tasks of a service that the user selected.
 #[derive(Debug, Default)]
@@ -31,8 +31,9 @@ struct TaskSelection {
 
 /// Waits until `target` has a container, and wakes its service if needed. `target` is a task ID, `SERVICE.SLOT` or a service name.
 pub async fn await_task(client: &Client, target: &str) {
-    let (service, selection) = match client.tasks().get(v1::GetTaskRequest { task: target.to_owned() }).await
-    {
+    let (mut tasks, request) = (client.tasks(), v1::GetTaskRequest { task: target.to_owned() });
+    let (task, service) = tokio::join!(tasks.get(request), swarm_client::control::get(client, target));
+    let (service, selection) = match task {
         Ok(found) if has_running_container(found.get_ref()) => return,
         Ok(found) => {
             let v1::Task { id, service_id, service_name, slot, .. } = found.into_inner();
@@ -40,6 +41,9 @@ pub async fn await_task(client: &Client, target: &str) {
             (service_id, TaskSelection { slot: Some(slot), id, prefers_new_revision: false })
         }
         Err(status) if status.code() != tonic::Code::NotFound => return,
+        Err(_) if service.is_ok_and(|it| it.running_tasks > 0 && it.update.is_none() && !it.is_asleep()) => {
+            return;
+        }
         // No such task exists yet, so parse the target as `SERVICE.SLOT` or as a service name.
         Err(_) => match target.rsplit_once('.').and_then(|(name, slot)| Some((name, slot.parse().ok()?))) {
             Some((name, slot)) => {
@@ -58,16 +62,17 @@ pub async fn await_replica(client: &Client, service: &str, slot: Option<u32>) {
 
 async fn wait(client: &Client, name: &str, selection: &TaskSelection) {
     let (started, mut has_notified) = (Instant::now(), false);
-    loop {
-        let Ok(service) = services::get(client, name).await else { return };
+    let Ok(v1::Service { id, .. }) = services::get(client, name).await else { return };
+    let Ok(mut watch) = Watch::service(client, &id).await else { return };
+    while let Some(service) = watch.services.get(&id) {
         if service.is_asleep()
             && selection.id.is_none()
             && let Err(failure) = services::wake(client, name).await
         {
             return eprintln!("warning: {name} is asleep, and cannot be woken: {failure}");
         }
-        let Ok(tasks) = client.tasks_of(&service.id).await else { return };
-        let (Some(limit), Some(spec)) = (wait_timeout(&service, &tasks, selection), &service.spec) else {
+        let tasks = Vec::from_iter(watch.tasks.values().cloned());
+        let (Some(limit), Some(spec)) = (wait_timeout(service, &tasks, selection), &service.spec) else {
             return;
         };
         if started.elapsed() >= limit {
@@ -82,7 +87,9 @@ async fn wait(client: &Client, name: &str, selection: &TaskSelection) {
                 eprintln!("waiting up to {} s for {} to start", limit.as_secs(), spec.name);
             }
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        if watch.refresh().await.is_err() {
+            return;
+        }
     }
 }
 

@@ -155,8 +155,8 @@ async fn prepare_jobs(manager: &Client, backup: &ClusterBackup, holds_jobs: bool
         manager.retry(|| async { manager.clusters().continue_rebuild(request).await }).await?;
     }
     if backup.contents.is_none() {
-        let jobs =
-            manager.list_service_specs().await?.into_iter().filter(|it| it.schedule.is_some() && !it.stopped);
+        let active = manager.list_services().await?.into_iter().filter(|it| !it.is_stopped());
+        let jobs = active.filter_map(|it| it.spec).filter(|it| it.schedule.is_some());
         forecast::print_jobs(&jobs.map(|it| it.name).collect::<Vec<_>>(), holds_jobs);
     }
     Ok(())

@@ -23,6 +23,8 @@ const SSH_FAILURE: i32 = 255;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pings detect a daemon that hangs behind a working SSH connection.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
+/// Each read of stdin and each write to stdout passes through another thread.
+const RELAY_BUFFER_BYTES: usize = 256 << 10;
 
 struct Relay {
     stream: Transport,
@@ -188,11 +190,12 @@ pub async fn relay(daemon: Channel, socket: &Path, manager_of: Option<&str>) -> 
     ]
     .concat();
     let (from_daemon, mut to_daemon) = tokio::net::UnixStream::connect(socket).await?.into_split();
-    let mut output = markers.as_bytes().chain(from_daemon);
-    let (mut stdin, mut stdout) = (tokio::io::stdin(), tokio::io::stdout());
+    let mut output = BufReader::with_capacity(RELAY_BUFFER_BYTES, markers.as_bytes().chain(from_daemon));
+    let (mut stdin, mut stdout) =
+        (BufReader::with_capacity(RELAY_BUFFER_BYTES, tokio::io::stdin()), tokio::io::stdout());
     tokio::select! {
-        copied = tokio::io::copy(&mut stdin, &mut to_daemon) => copied?,
-        copied = tokio::io::copy(&mut output, &mut stdout) => copied?,
+        copied = tokio::io::copy_buf(&mut stdin, &mut to_daemon) => copied?,
+        copied = tokio::io::copy_buf(&mut output, &mut stdout) => copied?,
     };
     Ok(())
 }

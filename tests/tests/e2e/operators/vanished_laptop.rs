@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use swarm_tests::e2e::{Cluster, FarLaptop, busybox_image};
+use swarm_tests::e2e::{Cluster, FarLaptop, KillOnDrop, Servers, busybox_image, ensure, eventually};
 
 const PROJECT: &str = "name: shop
 services:
@@ -47,19 +47,61 @@ const DATA_COMMANDS: [(&str, &str, bool); 8] = [
     ("true", "swarmctl volume create spare", true),
 ];
 
+const NEW_CONTEXT: &str = "mkdir -p context; head -c 300k /dev/urandom >context/file
+    printf 'FROM busybox:1\\nCOPY file /\\nRUN true' >context/Dockerfile";
+const TO_NODE_2: &str =
+    "swarmctl node update --availability active node-2; swarmctl volume move shop_data node-2";
+const NODE_COMMANDS: [(&str, &str, bool); 4] = [
+    (NEW_CONTEXT, "swarmctl build -t built:1 context", true),
+    (TO_NODE_2, "swarmctl volume move shop_data node-1", true),
+    (TO_NODE_2, "swarmctl node drain --yes --move-data node-2", true),
+    ("swarmctl node update --availability active node-2", "swarmctl node drain --yes node-2", true),
+];
+
+#[test]
+fn an_interrupted_build_move_or_drain_can_be_repeated_within_a_minute() {
+    interrupt_each(2, &NODE_COMMANDS, &[2, 7], 60);
+}
+
+/// A stopped process keeps its connections open, as a laptop does whose lid is closed.
+#[test]
+fn provisioning_continues_after_its_laptop_was_suspended_in_any_ssh_session() {
+    let servers = Servers::start(2).with_launcher();
+    let sessions = || std::fs::read_to_string(servers.path("commands")).unwrap_or_default().lines().count();
+    let mut suspended = Vec::new();
+    for (command, version) in [("cluster create s1", 1), ("node add s2", 1), ("cluster upgrade s1 s2", 2)] {
+        let command = format!("{command} --accept-new-host-keys '{}'", servers.package(version));
+        for count in 2.. {
+            let limit = sessions() + count;
+            let mut child = KillOnDrop(servers.laptop.command(&command).spawn().unwrap());
+            let exit = eventually("the command starts a session or ends", || {
+                let exit = child.0.try_wait().unwrap();
+                ensure(exit.is_some() || sessions() >= limit, &command).map(|()| exit)
+            });
+            if let Some(exit) = exit {
+                assert!(exit.success() && count > 2, "{command}: attempt {count}: {exit}");
+                break;
+            }
+            servers.shell(&format!("kill -STOP {}", child.0.id()));
+            suspended.push(child);
+        }
+    }
+    assert_eq!(servers.laptop.ok("node ls --format {{.Status}}"), "Ready\nReady\n");
+}
+
 #[test]
 fn an_interrupted_command_loses_nothing_and_can_be_repeated() {
-    interrupt_each(&COMMANDS, &[2, 5, 9], 0);
+    interrupt_each(1, &COMMANDS, &[2, 5, 9], 0);
 }
 
 #[test]
 fn an_interrupted_data_command_can_be_repeated_within_a_minute() {
-    interrupt_each(&DATA_COMMANDS, &[1, 4, 7], 60);
+    interrupt_each(1, &DATA_COMMANDS, &[1, 4, 7], 60);
 }
 
 /// `SWARM_CUT_POINTS=all` tries every point of every command.
-fn interrupt_each(commands: &[(&str, &str, bool)], points: &[u32], max_locked_seconds: u64) {
-    let cluster = Cluster::start(1).with_busybox();
+fn interrupt_each(nodes: u16, commands: &[(&str, &str, bool)], points: &[u32], max_locked_seconds: u64) {
+    let cluster = Cluster::start(nodes).with_busybox();
     let laptop = FarLaptop::connect(&cluster);
     std::fs::write(laptop.home().join("compose.yaml"), PROJECT).expect("the home directory exists");
     busybox_image("other:1").write(laptop.home());
