@@ -90,7 +90,13 @@ stage() {
   mkdir -p "$staging/usr"
   trap 'rm -rf "$staging"' EXIT
   package=$staging/package.$1
-  cat >"$package"
+  # sshd may not notice for hours that its client has vanished, and the lock would be held that long.
+  : >"$package"
+  size=
+  until [ "$size" = "$(wc -c <"$package")" ]; do
+    size=$(wc -c <"$package")
+    timeout 50 dd bs=512k count=1 iflag=fullblock status=none >>"$package" || fail "the upload has stalled, or the disk is full"
+  done
   [ "$(digest "$package")" = "$2" ] || fail "the upload is incomplete or corrupt"
   case $1 in
     deb) dpkg-deb --extract "$package" "$staging" ;;

@@ -1,5 +1,6 @@
 //! Cuts the link for good at several points of commands that change a stack, its data or the cluster.
 
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use swarm_tests::e2e::{Cluster, FarLaptop, KillOnDrop, Servers, busybox_image, ensure, eventually};
@@ -67,11 +68,12 @@ fn an_interrupted_build_move_or_drain_can_be_repeated_within_a_minute() {
 #[test]
 fn provisioning_continues_after_its_laptop_was_suspended_in_any_ssh_session() {
     let servers = Servers::start(2).with_launcher();
-    let sessions = || std::fs::read_to_string(servers.path("commands")).unwrap_or_default().lines().count();
+    let sessions = || std::fs::read_to_string(servers.path("commands")).unwrap_or_default().matches("-oControlMaster=no").count();
     let mut suspended = Vec::new();
     for (command, version) in [("cluster create s1", 1), ("node add s2", 1), ("cluster upgrade s1 s2", 2)] {
         let command = format!("{command} --accept-new-host-keys '{}'", servers.package(version));
-        for count in 2.. {
+        for count in 1.. {
+assert!(count < 50, "{command} never ends");
             let limit = sessions() + count;
             let mut child = KillOnDrop(servers.laptop.command(&command).spawn().unwrap());
             let exit = eventually("the command starts a session or ends", || {
@@ -79,7 +81,7 @@ fn provisioning_continues_after_its_laptop_was_suspended_in_any_ssh_session() {
                 ensure(exit.is_some() || sessions() >= limit, &command).map(|()| exit)
             });
             if let Some(exit) = exit {
-                assert!(exit.success() && count > 2, "{command}: attempt {count}: {exit}");
+                assert!(exit.success() && count > 1, "{command}: attempt {count}: {exit}");
                 break;
             }
             servers.shell(&format!("kill -STOP {}", child.0.id()));
@@ -87,6 +89,18 @@ fn provisioning_continues_after_its_laptop_was_suspended_in_any_ssh_session() {
         }
     }
     assert_eq!(servers.laptop.ok("node ls --format {{.Status}}"), "Ready\nReady\n");
+}
+
+#[test]
+#[ignore = "long; run tools/test --all long"]
+fn a_stalled_upload_of_a_package_releases_the_host() {
+    let servers = Servers::start(1).with_launcher();
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../swarmctl/src/commands/provision/host.sh");
+    let mut upload = Command::new("ssh");
+    upload.arg("-F").arg(servers.path("config")).args(["s1", "sh", script, "stage", "tar", "0"]);
+    let _upload = KillOnDrop(upload.stdin(Stdio::piped()).spawn().unwrap());
+    eventually("the upload has the lock", || ensure(servers.local_path(1, "lib/swarm-staging").exists(), "no directory"));
+    servers.laptop.ok(&format!("cluster create s1 '{}'", servers.package(1)));
 }
 
 #[test]
