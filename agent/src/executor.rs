@@ -93,6 +93,11 @@ pub trait Executor: Send + Sync + 'static {
     /// Returns the node's volumes, or `None` if the executor does not support volumes.
     fn volumes(&self) -> Option<&VolumeStore>;
 
+    /// Returns `None` if the executor has no real host.
+    fn docker_engine(&self) -> Option<crate::docker_engine::DockerEngine> {
+        None
+    }
+
     /// Returns the tasks that mount volumes, or `None` if the executor cannot pause them.
     fn volume_writers(&self) -> Option<&dyn VolumeWriters> {
         None

@@ -20,6 +20,7 @@ mod clock;
 mod container;
 mod core_queries;
 mod devices;
+mod docker_engine;
 mod docker_socket;
 mod event_sender;
 mod executor;

@@ -76,6 +76,30 @@ pub(crate) struct NodeReports {
     pub usage: WatchedValue<UsageReport>,
     pub node_usage: WatchedValue<NodeUsage>,
     pub volumes: WatchedValue<NodeVolumes>,
+    pub docker_volumes: WatchedValue<Vec<String>>,
+    /// The numbers of the scans of `host_listeners` that were requested, and that were done.
+    pub requested_port_scans: watch::Sender<u64>,
+    pub finished_port_scans: watch::Sender<u64>,
+}
+
+impl NodeReports {
+    /// A node without Docker sends no report.
+    pub fn set_docker_volumes(&self, names: Vec<String>) {
+        if !names.is_empty() || self.docker_volumes.0.borrow().is_some() {
+            self.docker_volumes.set(names);
+        }
+    }
+
+    /// Updates `host_listeners` now, and returns whether it has changed.
+    pub async fn rescan_ports(&self) -> bool {
+        const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
+        let listeners = self.host_listeners.watch();
+        self.requested_port_scans.send_modify(|it| *it += 1);
+        let (wanted, mut finished) =
+            (*self.requested_port_scans.borrow(), self.finished_port_scans.subscribe());
+        drop(tokio::time::timeout(TIMEOUT, finished.wait_for(|it| *it >= wanted)).await);
+        listeners.has_changed().unwrap_or(false)
+    }
 }
 
 /// A value that can be watched. It is `None` until it is known.

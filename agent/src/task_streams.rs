@@ -7,6 +7,7 @@
 mod backup;
 mod backup_groups;
 mod build;
+mod docker;
 mod exec_purpose;
 mod files;
 mod hold;
@@ -146,6 +147,7 @@ impl StreamContext {
                 Some(What::ImportVolume(request)) => {
                     hold.renew_during(import::import(self, request, data, halves)).await
                 }
+                Some(What::Docker(request)) => docker::serve(self, request, halves).await,
                 Some(What::ListTrash(request)) => import::list_trash(request, data, halves).await,
                 Some(What::RestoreVolume(request)) => {
                     hold.renew_during(backup::restore(self, request, data, halves)).await
@@ -221,6 +223,7 @@ impl StreamContext {
                 | What::FetchLayers(_)
                 | What::PruneNode(_)
                 | What::ComparePaths(_)
+                | What::Docker(_)
                 | What::CopyVolumeToHost(_)
                 | What::ExamineNetworks(_),
             )

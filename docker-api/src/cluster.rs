@@ -30,6 +30,8 @@ pub struct Cluster {
     /// The node that `/info` describes, if the connection does not go to a node's local socket.
     pub(crate) node_id: Option<String>,
     has_node_scope: bool,
+    /// The directory of this node's volumes, if the caller is root on the node.
+    pub(crate) volumes_directory: Option<Arc<std::path::Path>>,
 }
 
 #[derive(Clone)]
@@ -46,12 +48,23 @@ impl Cluster {
         S: Service<Request<Body>, Response = Response<Body>, Error: Into<BoxError>, Future: Send>,
         S: Clone + Send + Sync + 'static,
     {
-        Self { api: Api::new(grpc), role, is_restricted: false, node_id: None, has_node_scope: false }
+        Self {
+            api: Api::new(grpc),
+            role,
+            is_restricted: false,
+            node_id: None,
+            has_node_scope: false,
+            volumes_directory: None,
+        }
     }
 
     /// Hides environment values, logging options and config contents.
     pub fn restricted(self) -> Self {
         Self { is_restricted: true, ..self }
+    }
+
+    pub fn with_volumes_directory(self, directory: &std::path::Path) -> Self {
+        Self { volumes_directory: Some(directory.into()), ..self }
     }
 
     pub fn with_node_id(self, node_id: String) -> Self {

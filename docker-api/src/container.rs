@@ -2,12 +2,15 @@
 //!
 //! A standalone container has its service's ID and name, which outlive its tasks.
 
+pub mod compose;
+
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
 use swarm_client::ContainerState;
+use swarm_client::container::{has_containers, is_up};
 use swarm_client::standalone::{is_auto_removed, is_standalone, never_started, newest_task, service_label};
-use swarm_model::Stack;
+use swarm_model::{Stack, SystemFields};
 use swarm_proto::v1;
 
 use crate::cluster::{Cluster, FullTask};
@@ -21,6 +24,7 @@ pub struct Container {
     pub spec: Arc<v1::TaskSpec>,
     /// The container's task, or `None` for a container that was created but never started.
     pub task: Option<v1::Task>,
+    pub slot: u32,
 }
 
 fn newest_run(tasks: &[v1::Task]) -> Option<&v1::Task> {
@@ -29,19 +33,20 @@ fn newest_run(tasks: &[v1::Task]) -> Option<&v1::Task> {
 
 impl From<FullTask> for Container {
     fn from(FullTask { task, service, spec }: FullTask) -> Self {
-        Self { service, spec, task: Some(task) }
+        Self { service, spec, slot: task.slot, task: Some(task) }
     }
 }
 
 impl Container {
     pub fn from_service(service: Arc<v1::Service>, task: Option<&v1::Task>) -> Self {
         let spec = service.spec.as_ref().and_then(|spec| spec.task.clone()).unwrap_or_default();
-        Self { service, spec: Arc::new(spec), task: task.cloned() }
+        Self { service, spec: Arc::new(spec), slot: task.map_or(1, |it| it.slot), task: task.cloned() }
     }
 
     /// Finds a container by name, ID or unique ID prefix. Exact names take precedence over prefixes.
     pub async fn find(cluster: &Cluster, name: &str) -> Result<Self> {
         let name = name.trim_start_matches('/');
+        let not_found = || Error::not_found(format!("No such container: {name}"));
         let (service, task) = tokio::join!(cluster.service(name), cluster.task(name));
         let service = match (none_if_not_found(service)?.filter(is_standalone), none_if_not_found(task)?) {
             (Some(service), Some(_)) if service.spec.as_ref().is_some_and(|spec| spec.name != name) => {
@@ -49,8 +54,11 @@ impl Container {
             }
             (Some(service), _) => Arc::new(service),
             (None, Some(task)) if is_standalone(&task.service) => task.service,
+            (None, Some(task)) if has_containers(&task.service) => {
+                return compose::find_by_task(cluster, task).await?.ok_or_else(not_found);
+            }
             (None, Some(task)) => return Ok(task.into()),
-            (None, None) => return Err(Error::not_found(format!("No such container: {name}"))),
+            (None, None) => return compose::find_by_name(cluster, name).await?.ok_or_else(not_found),
         };
         let tasks = cluster.list_tasks(&service.id).await?;
         Ok(Self::from_service(service, newest_run(&tasks)))
@@ -67,6 +75,17 @@ impl Container {
         for service in standalone {
             let tasks = by_service.remove(&service.id).unwrap_or_default();
             containers.push(Self::from_service(Arc::new(service), newest_run(&tasks)));
+        }
+        for service in services.iter().filter(|it| has_containers(it)) {
+            let tasks = by_service.entry(service.id.clone()).or_default();
+            let state = compose::state_of(service, tasks);
+            let replicas = state.containers_of(service);
+            tasks.retain(|task| is_up(task) || replicas.iter().any(|it| it.id() == task.id));
+            let created = replicas.iter().filter(|it| it.task.is_none() && cluster.sees_node(""));
+            containers.extend(
+                created
+                    .map(|it| Self { slot: it.slot, ..Self::from_service(Arc::new(service.clone()), None) }),
+            );
         }
         containers.retain(|container| state_filter(container.state()));
         let tasks = services.iter().filter_map(|service| by_service.remove(&service.id)).flatten();
@@ -88,7 +107,18 @@ impl Container {
     }
 
     fn view(&self) -> swarm_client::Container<'_> {
-        swarm_client::Container::of_task(&self.service, self.task.as_ref())
+        let view = swarm_client::Container::of_task(&self.service, self.task.as_ref());
+        swarm_client::Container { slot: self.slot, ..view }
+    }
+
+    /// Whether this is a replica that behaves like a Compose container.
+    pub fn is_of_compose(&self) -> bool {
+        has_containers(&self.service)
+    }
+
+    /// Returns the names that filters match.
+    pub fn names(&self) -> [String; 2] {
+        [self.name(), self.view().swarm_name()]
     }
 
     pub fn id(&self) -> &str {
@@ -199,19 +229,29 @@ impl Container {
     /// Returns the labels, including those that Swarm and Compose add. Traefik groups replicas by the Compose labels.
     pub fn labels(&self) -> BTreeMap<String, String> {
         let mut labels = self.container_spec().labels.clone();
-        let Some(task) = self.view().service_task() else { return labels };
         let mut add = |name: &str, value: &str| labels.insert(name.to_owned(), value.to_owned());
-        add("com.docker.swarm.node.id", &task.node_id);
-        add("com.docker.swarm.service.id", &task.service_id);
-        add("com.docker.swarm.service.name", &task.service_name);
-        add("com.docker.swarm.task", "");
-        add("com.docker.swarm.task.id", &task.id);
-        add("com.docker.swarm.task.name", &self.name());
-        if let Some(stack) = service_label(&self.service, Stack::LABEL) {
-            let service = task.service_name.strip_prefix(&format!("{stack}_")).unwrap_or(&task.service_name);
+        if let Some(task) = self.view().service_task() {
+            add("com.docker.swarm.node.id", &task.node_id);
+            add("com.docker.swarm.service.id", &task.service_id);
+            add("com.docker.swarm.service.name", &task.service_name);
+            add("com.docker.swarm.task", "");
+            add("com.docker.swarm.task.id", &task.id);
+            add("com.docker.swarm.task.name", &self.view().swarm_name());
+        }
+        if let Some(stack) = service_label(&self.service, Stack::LABEL).filter(|_| !self.is_standalone()) {
             add(Stack::LABEL, stack);
             add(Stack::COMPOSE_PROJECT_LABEL, stack);
-            add("com.docker.compose.service", service);
+            add("com.docker.compose.service", self.view().service_name());
+        }
+        if self.is_of_compose() {
+            add(Stack::COMPOSE_ONE_OFF_LABEL, "False");
+            add("com.docker.compose.container-number", &self.slot.to_string());
+            if let Some((_, file)) =
+                self.service.spec.as_ref().and_then(|it| it.labels.origin()?.split_once(':'))
+            {
+                add("com.docker.compose.project.config_files", file);
+                add("com.docker.compose.project.working_dir", file.rsplit_once('/').unwrap_or_default().0);
+            }
         }
         labels
     }

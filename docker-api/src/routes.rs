@@ -27,6 +27,7 @@ mod networks;
 mod nodes;
 mod older_nodes;
 mod registry_auth;
+mod replicas;
 mod services;
 mod stats;
 mod storage;

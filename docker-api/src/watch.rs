@@ -118,7 +118,12 @@ impl Watch {
         } else {
             newest_task(known.task.iter().chain([&task])).cloned()
         };
-        let after = Container { service: Arc::clone(&known.service), spec: Arc::clone(&known.spec), task };
+        let after = Container {
+            service: Arc::clone(&known.service),
+            spec: Arc::clone(&known.spec),
+            slot: task.as_ref().map_or(1, |it| it.slot),
+            task,
+        };
         self.set_container(after);
     }
 

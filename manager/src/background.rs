@@ -53,6 +53,12 @@ async fn perform(operations: Operations, records: Arc<CertificateRecords>, work:
             operations.back_up_volume(volume, schedule, *group).await
         }
         Work::Restore { run, may_be_repeated } => operations.continue_restore(run, *may_be_repeated).await,
+        Work::Adopt { stack, request } => {
+            if let Err(error) = operations.continue_adoption(stack, *request).await {
+                warn!(stack, %error, "cannot record a step of an adoption");
+            }
+            WorkResult::Done
+        }
         Work::Certify(view) => {
             run_attempt(&records, view.clone()).await;
             WorkResult::Done

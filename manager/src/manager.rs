@@ -221,6 +221,7 @@ impl Manager {
             logs: LogBroker::new(engine.clone()),
             task_streams: TaskStreams::default(),
             restores: Arc::default(),
+            adoptions: Arc::default(),
             usage: UsageStore::default(),
             traffic: TrafficStore::default(),
             authority: ClusterAuthority::new(engine.clone(), peers.clone()),

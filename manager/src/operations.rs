@@ -2,10 +2,13 @@
 //! which manager runs it. The other modules implement operations that need more than one command or query of the core.
 //! The transport (`server`) authenticates the caller and converts the messages.
 
+mod adoption;
 mod choose_builder;
 mod cluster;
 mod docker_socket;
 mod events;
+mod host_survey;
+mod node_stream;
 
 mod images;
 pub mod permissions;
@@ -35,6 +38,7 @@ use crate::usage::UsageStore;
 pub use choose_builder::BuilderRequest;
 pub use docker_socket::TaskConnection;
 pub use images::TransferProgress;
+pub use node_stream::docker_request;
 pub use task_access::{AcceptedTasks, TaskAccessRequest, choose_best_task, choose_only_task};
 pub use volumes::VolumeStreamRequest;
 pub use watch::WatchFilter;
@@ -48,6 +52,7 @@ pub struct Operations {
     pub logs: LogBroker,
     pub task_streams: TaskStreams,
     pub restores: restore_keys::RestoreMemory,
+    pub adoptions: adoption::PendingDeployments,
     pub usage: UsageStore,
     pub traffic: TrafficStore,
     pub authority: ClusterAuthority,

@@ -2,6 +2,7 @@
 //!
 //! The TLS port and the node's local socket serve the same services.
 
+mod adoptions;
 mod authority;
 mod backups;
 mod builds;
@@ -75,7 +76,11 @@ const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 const MAX_HEADER_BYTES: u32 = 16 << 10;
 
 fn max_message_bytes(service: &str) -> usize {
-    if service == v1::stacks_server::SERVICE_NAME { MAX_STACK_BYTES } else { MAX_MESSAGE_BYTES }
+    if [v1::stacks_server::SERVICE_NAME, v1::adoptions_server::SERVICE_NAME].contains(&service) {
+        MAX_STACK_BYTES
+    } else {
+        MAX_MESSAGE_BYTES
+    }
 }
 
 type Reply<T> = Result<Response<T>, Status>;
@@ -111,6 +116,7 @@ impl Operations {
         }
         add! {
             services_server::ServicesServer(self.clone());
+            adoptions_server::AdoptionsServer(self.clone());
             tasks_server::TasksServer(self.clone());
             nodes_server::NodesServer(self.clone());
             clusters_server::ClustersServer(self.clone());

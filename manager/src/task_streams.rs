@@ -111,7 +111,8 @@ impl TaskStreams {
                 | What::ExamineNetworks(_)
                 | What::FetchLayers(_)
                 | What::PruneNode(_)
-                | What::ComparePaths(_),
+                | What::ComparePaths(_)
+                | What::Docker(_),
             ) => &self.0.node_stream_permits,
             Some(
                 What::Exec(_)

@@ -1,5 +1,6 @@
 //! The commands and their arguments. Names and flags are Docker's wherever Docker has them.
 
+mod adopt;
 mod aliases;
 mod build;
 #[cfg(test)]
@@ -60,6 +61,7 @@ use crate::cli::compose_mode::ComposeMode;
 use crate::connection::selection_variables::{CONTEXT_ENV_VAR, HOST_ENV_VAR};
 use crate::display::output::Format;
 
+pub use adopt::{AdoptArgs, DockerFacts};
 pub use build::{BuildArgs, BuildSecret, BuildSsh, ProgressFormat, SecretSource};
 pub use cluster::{
     ClusterCommand, ContextCommand, InitArgs, NodeLossArgs, OperatorCommand, OperatorRole, Privileges,
@@ -178,6 +180,8 @@ pub enum Command {
     Up(Box<UpArgs>),
     /// Stop and remove the Compose project in this directory; its volumes are kept
     Down(DownArgs),
+    /// Take over a Compose project or a Swarm stack from Docker, with its data
+    Adopt(Box<AdoptArgs>),
     /// Manage a Compose project with Docker Compose's commands
     Compose(Box<ComposeArgs>),
     /// Create, join and manage a cluster

@@ -1,5 +1,6 @@
 //! Implements the commands, with one module per object type and one function per command.
 
+mod adopt;
 mod alerts;
 mod autolock;
 mod ca;
@@ -138,7 +139,11 @@ async fn run_connected(mut cli: Cli, target: Target) -> Result<ExitCode> {
     };
     let renewal = Renewal::start(&client, remote);
     let place = SelectedCluster::new(cli.host.as_deref(), cli.context.as_deref(), client.role());
+    let events = compose::progress_json::Recorder::start(&client, &cli.command).await;
     let outcome = dispatch(&client, cli.command, &place).await;
+    if let Some(events) = events {
+        events.finish(&client).await;
+    }
     if !renewal.finish().await
         && let Some(RemoteContext { managers, .. }) = remote
     {
@@ -158,6 +163,7 @@ async fn dispatch(client: &Client, mut command: Command, place: &SelectedCluster
         Command::Capacity(args) => capacity::run(client, args).await?,
         Command::Node(command) => node::run(client, command).await?,
         Command::Up(args) => return compose::up::run(client, *args).await,
+        Command::Adopt(args) => adopt::run(client, *args).await?,
         Command::Down(args) => compose::down::run(client, args).await?,
         Command::Stack(command) => return stack::run(client, *command).await,
         Command::Service(command) => service::run(client, *command).await?,

@@ -38,7 +38,14 @@ fn main() -> ExitCode {
     };
     let is_compose = arguments.iter().take(4).any(|word| word == "compose");
     let mut cli = match cli::Cli::read_in_mode(arguments.clone(), mode) {
-        Ok(cli) => cli::Cli { command: cli.command.canonical(), ..cli },
+        Ok(cli) => {
+            if mode.prints_containers
+                && matches!(&cli.command, cli::Command::Compose(it) if it.global.progress.as_deref() == Some("json"))
+            {
+                stdio::use_json_progress();
+            }
+            cli::Cli { command: cli.command.canonical(), ..cli }
+        }
         Err(error) => {
             let code = report_usage_error(&error, arguments);
             return if mode.has_compose_exit_codes && is_compose && error.use_stderr() {
@@ -73,7 +80,9 @@ fn with_exit_code_of(mode: ComposeMode, mut failure: failure::Failure) -> failur
 }
 
 fn report_failure(failure: &failure::Failure) -> ExitCode {
-    if !failure.is_broken_pipe() {
+    if stdio::has_json_progress() {
+        stdio::print_event(&serde_json::json!({"error": true, "message": failure.to_one_line()}));
+    } else if !failure.is_broken_pipe() {
         eprintln!("{failure}");
     }
     failure.code.into()

@@ -21,12 +21,12 @@ macro_rules! println {
 }
 
 macro_rules! eprint {
-    ($($text:tt)*) => { $crate::stdio::write(std::io::stderr(), format_args!($($text)*)) };
+    ($($text:tt)*) => { $crate::stdio::write_stderr(format_args!($($text)*)) };
 }
 
 macro_rules! eprintln {
-    () => { $crate::stdio::write(std::io::stderr(), format_args!("\n")) };
-    ($($text:tt)*) => { $crate::stdio::write(std::io::stderr(), format_args!("{}\n", format_args!($($text)*))) };
+    () => { $crate::stdio::write_stderr(format_args!("\n")) };
+    ($($text:tt)*) => { $crate::stdio::write_stderr(format_args!("{}\n", format_args!($($text)*))) };
 }
 
 static PRINTS_TO_STDERR: AtomicBool = AtomicBool::new(false);
@@ -36,9 +36,31 @@ pub fn print_results_to_stderr() {
     PRINTS_TO_STDERR.store(true, Ordering::Relaxed);
 }
 
+static HAS_JSON_PROGRESS: AtomicBool = AtomicBool::new(false);
+
+/// Makes each line on stderr a JSON object from now on, as with Compose's `--progress json`.
+pub fn use_json_progress() {
+    HAS_JSON_PROGRESS.store(true, Ordering::Relaxed);
+}
+
+pub fn has_json_progress() -> bool {
+    HAS_JSON_PROGRESS.load(Ordering::Relaxed)
+}
+
+pub fn print_event(event: &serde_json::Value) {
+    write(std::io::stderr(), format_args!("{event}\n"));
+}
+
+pub fn write_stderr(text: Arguments<'_>) {
+    if !has_json_progress() {
+        return write(std::io::stderr(), text);
+    }
+    text.to_string().lines().for_each(|line| print_event(&serde_json::json!({"tail": true, "text": line})));
+}
+
 pub fn write_line(text: Arguments<'_>) {
     if PRINTS_TO_STDERR.load(Ordering::Relaxed) {
-        return write(std::io::stderr(), format_args!("{text}\n"));
+        return write_stderr(format_args!("{text}\n"));
     }
     write(std::io::stdout(), format_args!("{text}\n"));
 }

@@ -28,6 +28,7 @@ struct FileConfig {
     #[serde(default)]
     labels: BTreeMap<String, String>,
     cgroup_parent: Option<String>,
+    docker_engine: Option<PathBuf>,
     #[serde(default)]
     insecure_registries: Vec<String>,
     #[serde(default)]
@@ -56,6 +57,7 @@ pub struct Config {
     pub hostname: String,
     pub labels: BTreeMap<String, String>,
     pub cgroup_parent: String,
+    pub docker_engine: Option<PathBuf>,
     pub insecure_registries: Vec<String>,
     /// The ports of this host that containers may connect to, in addition to published ports.
     pub container_host_ports: Vec<HostPort>,
@@ -106,6 +108,7 @@ impl Config {
             hostname,
             labels,
             cgroup_parent,
+            docker_engine: args.docker_engine.or(file.docker_engine),
             insecure_registries: [file.insecure_registries, args.insecure_registries].concat(),
             container_host_ports: file
                 .container_host_ports

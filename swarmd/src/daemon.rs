@@ -47,7 +47,7 @@ pub async fn run(args: NodeArgs) -> anyhow::Result<()> {
         manager: managers,
         local_prefix: LocalService::URI_PREFIX,
     };
-    let _docker_socket = DockerSocket::open(&socket, local.clone())
+    let _docker_socket = DockerSocket::open(&socket, &node.volumes_directory(), local.clone())
         .inspect_err(|error| warn!(error = format!("{error:#}"), "cannot serve the Docker API on this node"));
     let connections = swarm_pki::link::accept_links(swarm_pki::accept_local(listener));
     // Uploads arrive here over SSH too, where the window limits the bytes per round trip.

@@ -19,12 +19,15 @@ pub struct DockerSocket {
 
 impl DockerSocket {
     /// Binds the Docker API socket next to `daemon_socket` and starts serving it.
-    pub fn open(daemon_socket: &Path, grpc: LocalRouter) -> anyhow::Result<Self> {
+    pub fn open(daemon_socket: &Path, volumes: &Path, grpc: LocalRouter) -> anyhow::Result<Self> {
         // The name derives from the daemon's socket, because daemons may share a directory, e.g. in `swarmd dev`.
         let path = daemon_socket.with_extension("docker.sock");
         let listener = local_socket::bind(&path)?;
-        let accept_task =
-            tokio::spawn(Server::default().listen(listener, 0, Cluster::new(grpc, OperatorRole::Admin)));
+        let accept_task = tokio::spawn(Server::default().listen(
+            listener,
+            0,
+            Cluster::new(grpc, OperatorRole::Admin).with_volumes_directory(volumes),
+        ));
         Ok(Self { path, accept_task })
     }
 }

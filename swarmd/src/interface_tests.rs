@@ -11,6 +11,7 @@ use crate::oci_runtime_cli;
 const CONFIGURATION: &[&str] = &[
     r#"cdi-spec-dirs = ["/etc/cdi"]"#,
     r#"cgroup-parent = "a/b""#,
+    r#"docker-engine = "/a""#,
     "container-cloud-metadata = true",
     r#"container-host-ports = ["5432", "53/tcp", "8125/udp"]"#,
     r#"data-dir = "/var/lib/swarm""#,

@@ -76,6 +76,10 @@ pub struct Node {
 }
 
 impl Node {
+    pub fn volumes_directory(&self) -> std::path::PathBuf {
+        DataDir::new(&self.config).volumes_dir()
+    }
+
     /// Restores the node's saved membership, if any. Fails if that is unusable, or the manager or agent does not start.
     pub async fn open(config: Config, router: ManagerRouter) -> anyhow::Result<Self> {
         let data_dir = DataDir::new(&config);

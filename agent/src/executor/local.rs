@@ -59,6 +59,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Executor, IdleContainer, LogLine, LogOptions, LogReader};
 use crate::builds::{BuildError, BuildEvent, BuildRequest, Builds, BuiltImage, CachedContext};
+use crate::docker_engine::DockerEngine;
 use crate::event_sender::EventSender;
 use crate::images::{GcRoots, Images, OpenImagesError};
 use crate::log_history::{self, HistoryLimits, LOG_HISTORY_DIRECTORY, LogHistory};
@@ -94,6 +95,8 @@ pub struct LocalConfig {
     pub shim_executable: PathBuf,
     /// The installed path of the daemon's executable. If the file is replaced, the next daemon may be an older version.
     pub executable_path: PathBuf,
+    /// The socket of the Docker Engine on this host, if it is not the usual one.
+    pub docker_engine: Option<PathBuf>,
     pub log_limits: LogLimits,
     pub log_history: HistoryLimits,
     pub network: NetworkOptions,
@@ -186,6 +189,7 @@ impl LocalExecutor {
         node.task_tracker.spawn(vital_task(leases::renew_leases(Arc::clone(&containers))));
         node.task_tracker.spawn(vital_task(state_writer::run_writer(Arc::clone(&node))));
         node.task_tracker.spawn(vital_task(storage::report_sizes(Arc::clone(&storage))));
+        node.task_tracker.spawn(vital_task(storage::report_docker_volumes(Arc::clone(&node))));
         node.task_tracker.spawn(vital_task(storage::sweep_trash(Arc::clone(&storage))));
         node.task_tracker.spawn(vital_task(disk_probe::monitor_disks(Arc::clone(&node))));
         node.task_tracker.spawn(vital_task(disk_watch::watch_free_space(Arc::clone(&node))));
@@ -343,6 +347,10 @@ impl Executor for LocalExecutor {
 
     fn volumes(&self) -> Option<&VolumeStore> {
         Some(self.storage.volumes())
+    }
+
+    fn docker_engine(&self) -> Option<DockerEngine> {
+        Some(DockerEngine::new(self.node.config.docker_engine.clone()))
     }
 
     fn volume_writers(&self) -> Option<&dyn crate::volumes::snapshot::VolumeWriters> {

@@ -64,6 +64,7 @@ impl Host {
     ) -> Agent {
         let config = config(&[manager.address]);
         let mut local = LocalConfig {
+            docker_engine: Some("/nonexistent".into()),
             manager_disk: None,
             directory: self.directory(),
             volumes: self.volumes(),

@@ -76,8 +76,7 @@ pub async fn list(call: ApiCall) -> Result {
     containers.retain(|it| {
         filters.matches_prefix("id", it.id())
             && (!filters.has("name")
-                || name.is_match(&it.name())
-                || name.is_match(&format!("/{}", it.name())))
+                || it.names().iter().any(|it| name.is_match(it) || name.is_match(&format!("/{it}"))))
             && filters.matches_exact("status", it.state_name())
             && filters.matches_exact("health", it.health())
             && filters.matches_any("exited", |code| {
@@ -166,6 +165,9 @@ pub async fn inspect(call: ApiCall) -> Result {
     if let Some((written, total)) = measure(&call, &container).await {
         details["SizeRw"] = json!(written);
         details["SizeRootFs"] = json!(total);
+    }
+    for mount in details["Mounts"].as_array_mut().into_iter().flatten().filter(|it| it["Type"] == "volume") {
+        super::volumes::add_source(cluster, mount, container.is_of_compose()).await;
     }
     if cluster.is_restricted {
         let mut env: Vec<String> =

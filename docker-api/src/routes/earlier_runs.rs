@@ -1,4 +1,4 @@
-//! The log of a standalone container across its starts. Each `docker start` creates a task with a log of its own.
+//! The log of a container across its starts. Each `docker start` creates a task with a log of its own.
 
 use swarm_proto::v1;
 
@@ -12,7 +12,9 @@ pub async fn log_requests(
     container: &Container,
     current: &v1::SubscribeLogsRequest,
 ) -> Result<Vec<v1::SubscribeLogsRequest>> {
-    let Some(newest) = container.task.as_ref().filter(|_| container.is_standalone()) else {
+    let Some(newest) =
+        container.task.as_ref().filter(|_| container.is_standalone() || container.is_of_compose())
+    else {
         return Ok(Vec::new());
     };
     let created_at = |task: &v1::Task| task.meta.map(|meta| meta.created_at);
@@ -21,6 +23,9 @@ pub async fn log_requests(
     };
     let mut tasks = cluster.list_tasks(&container.service.id).await?;
     tasks.retain(|task| created_at(task) < created_at(newest) && has_run(task));
+    tasks.retain(|task| {
+        container.is_standalone() || (task.slot, task.revision) == (newest.slot, newest.revision)
+    });
     tasks.sort_by_key(created_at);
     let mut request = v1::SubscribeLogsRequest { follow: false, ..current.clone() };
     let mut requests = Vec::new();

@@ -1,7 +1,7 @@
 //! Starting, stopping and removing containers.
 //!
-//! A standalone container is stopped and started through its service. A service's task can only be signalled, and its
-//! restart policy then applies, as in Docker Swarm.
+//! A standalone container is stopped and started through its service. So is a replica in exact mode. Any other
+//! task can only be signalled, and its restart policy then applies, as in Docker Swarm.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use swarm_proto::v1::begin_task_stream::What;
 use swarm_proto::v1::from_task::Message as Received;
 use tokio::time::timeout;
 
-use super::{anonymous_volumes, archive};
+use super::{anonymous_volumes, archive, replicas};
 use crate::call::ApiCall;
 use crate::cluster::Cluster;
 use crate::container::Container;
@@ -28,13 +28,15 @@ use crate::watch::Watch;
 
 pub const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a container may take to start, including the image pull.
-const START_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+pub const START_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long attached clients may take to read the output before `--rm` deletes it.
 pub const OUTPUT_READ_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 /// How long a removal waits for the container's log streams. docker-py reads the logs only after the removal.
 const LOG_READ_TIMEOUT: Duration = Duration::from_secs(5);
 const KEEP_INTERVAL: Duration = Duration::from_secs(4);
+
+static REPLICA_REMOVAL: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 pub async fn edit_service(cluster: &Cluster, id: &str, change: impl Fn(&mut v1::ServiceSpec)) -> Result<()> {
     let change = |spec: &mut v1::ServiceSpec| {
@@ -63,6 +65,10 @@ pub async fn start(call: ApiCall) -> Result {
     let is_starting = container.task.is_some() && container.state() == ContainerState::Created && is_wanted;
     if container.state().is_up() || is_starting {
         return empty(StatusCode::NOT_MODIFIED);
+    }
+    if container.is_of_compose() {
+        replicas::start(call.cluster(), &container).await?;
+        return empty(StatusCode::NO_CONTENT);
     }
     if !container.is_standalone() {
         return Err(Error::conflict(
@@ -214,6 +220,10 @@ async fn terminate(cluster: &Cluster, container: &Container, options: StopOption
     if container.is_standalone() && !is_plain_kill {
         options.send(cluster, container).await?;
         control::stop(cluster, &container.service).await?;
+    } else if container.is_of_compose() {
+        let options = if grace.is_zero() { StopOptions { signal: "KILL", grace } } else { options };
+        options.send(cluster, container).await?;
+        replicas::stop(cluster, container).await?;
     } else if !grace.is_zero() {
         match send_signal(cluster, container, options.signal).await {
             // An older agent needs the signal's name.
@@ -299,13 +309,18 @@ pub async fn remove(call: ApiCall) -> Result {
             )));
         }
         terminate(call.cluster(), &container, StopOptions::default()).await?;
-    } else if !container.is_standalone() {
+    } else if !container.is_standalone() && !container.is_of_compose() {
         return Err(Error::conflict(format!(
             "cannot remove container {name}: it belongs to a service, and the cluster removes a service's \
              stopped containers automatically"
         )));
     }
-    if container.is_standalone() {
+    if container.is_of_compose() {
+        // Docker's client removes several containers at once, and each removal depends on the replicas that are left.
+        let _lock = REPLICA_REMOVAL.lock().await;
+        let service = Arc::new(call.cluster().service(&container.service.id).await?);
+        replicas::remove(call.cluster(), &Container { service, ..container }).await?;
+    } else if container.is_standalone() {
         none_if_not_found(remove_after_logs(call.cluster(), call.sessions(), container.id()).await)?;
         if call.query_flag("v") {
             anonymous_volumes::remove(call.cluster(), &container).await?;

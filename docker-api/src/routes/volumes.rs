@@ -43,6 +43,37 @@ async fn get(call: &ApiCall, name: &str) -> Result<v1::Volume> {
     volume.ok_or_else(|| Error::not_found(format!("get {name}: no such volume")))
 }
 
+/// Returns a conversion that gives the volumes on this node their `Mountpoint`. An outdated copy has none.
+async fn describer(cluster: &Cluster) -> impl Fn(&v1::Volume) -> docker::Volume {
+    let status = match cluster.volumes_directory {
+        Some(_) => cluster.local().status(v1::LocalStatusRequest {}).await.ok(),
+        None => None,
+    };
+    let local = cluster.volumes_directory.clone().zip(status.map(|it| it.into_inner().node_id));
+    move |volume| {
+        let mut described = to_docker::volume(volume);
+        if let Some((directory, node)) = local.as_ref().filter(|_| volume.directory.is_none())
+            && (volume.owner_id == *node || volume.scope() == v1::VolumeScope::PerNode)
+        {
+            described.mountpoint = directory.join(&volume.name).display().to_string();
+        }
+        described
+    }
+}
+
+/// Completes a container's mount of a volume. In Compose, a project path is a bind mount.
+pub async fn add_source(cluster: &Cluster, mount: &mut serde_json::Value, is_of_compose: bool) {
+    let Some(name) = mount["Name"].as_str().filter(|_| cluster.volumes_directory.is_some()) else { return };
+    let Ok(volume) = cluster.volumes().get(v1::GetVolumeRequest { name: name.to_owned() }).await else {
+        return;
+    };
+    mount["Source"] = describer(cluster).await(volume.get_ref()).mountpoint.into();
+    if is_of_compose && volume.get_ref().directory.is_some() {
+        mount["Type"] = "bind".into();
+        mount.as_object_mut().into_iter().for_each(|it| it.retain(|key, _| key != "Name" && key != "Driver"));
+    }
+}
+
 pub async fn list(call: ApiCall) -> Result {
     let filters = call.filters(&["name", "label", "driver", "dangling"])?;
     let (name, dangling) = (filters.regex_filter("name")?, filters.flag("dangling")?);
@@ -52,12 +83,14 @@ pub async fn list(call: ApiCall) -> Result {
             && filters.matches_exact("driver", "local")
             && dangling.is_none_or(|dangling| dangling == volume.services.is_empty())
     };
-    let volumes = list_volumes(&call).await?.iter().filter(matches).map(to_docker::volume).collect();
+    let describe = describer(call.cluster()).await;
+    let volumes = list_volumes(&call).await?.iter().filter(matches).map(describe).collect();
     json(docker::VolumeListResponse { volumes: Some(volumes), warnings: Some(Vec::new()) })
 }
 
 pub async fn inspect(call: ApiCall) -> Result {
-    json(to_docker::volume(&get(&call, &call.id).await?))
+    let volume = get(&call, &call.id).await?;
+    json(describer(call.cluster()).await(&volume))
 }
 
 /// As in Docker, an existing volume is returned unchanged, whatever the request's labels and options are.

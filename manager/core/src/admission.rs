@@ -4,6 +4,7 @@
 //! repeated when the entry is applied, because other entries may come first. The response is built only after that.
 
 pub(crate) mod access_volume;
+pub(crate) mod adoption;
 mod any;
 pub(crate) mod autoscale;
 pub(crate) mod backup;

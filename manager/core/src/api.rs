@@ -5,8 +5,8 @@
 
 pub use crate::admission::{AnyCommand, Command};
 pub use crate::admission::{
-    access_volume::*, autoscale::WakeService, backup::*, canary::*, certificates::*, cluster::*, file::*,
-    hold::*, image::*, move_volume::*, network::*, node::*, operator::*, rebuild::*, relocate::*,
+    access_volume::*, adoption::*, autoscale::WakeService, backup::*, canary::*, certificates::*, cluster::*,
+    file::*, hold::*, image::*, move_volume::*, network::*, node::*, operator::*, rebuild::*, relocate::*,
     remove_volume::*, restore_run::*, restore_volume::*, rollback::*, service::*, stack::*, task_access::*,
     transient_mount::*, volume::*, volume_directory::*,
 };

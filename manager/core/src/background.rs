@@ -1,8 +1,9 @@
-//! Schedules the leader's background work: backups, restores, certificates, DNS records, alerts, followed tags and timeouts.
+//! Schedules the leader's background work: backups, restores, adoptions, certificates, DNS records, alerts, followed tags and timeouts.
 //!
 //! The core decides what starts, what is cancelled and when it is retried. The shell performs each [`Work`] and returns
 //! its result. The shell cancels all work when the leadership changes, and the next leader continues from the store.
 
+mod adoptions;
 pub mod alerts;
 mod backups;
 mod certificates;
@@ -58,6 +59,11 @@ pub enum Work {
         image: ImageRef,
         stack: String,
         queries_registry: bool,
+    },
+    /// Performs and records the phases of an adoption, until it is finished or a phase needs a retry.
+    Adopt {
+        stack: String,
+        request: u64,
     },
     SendAlerts(alerts::AlertBatch),
     UpdateDns(DnsUpdate),
@@ -141,6 +147,7 @@ pub(crate) struct BackgroundWork {
     pub queue: WorkQueue,
     /// The log index of the last result. Until it is applied, the store would show the finished work as due.
     pub awaited_index: u64,
+    adoptions: adoptions::Adoptions,
     alerts: alerts::Alerts,
     backups: backups::Backups,
     certificates: certificates::Certificates,
@@ -182,6 +189,7 @@ impl BackgroundWork {
     pub fn schedule(&mut self, view: &LeaderView<'_>, overview: Option<&ClusterOverview>, now: Timestamp) {
         if self.is_current(view.store) {
             overview.into_iter().for_each(|it| self.alerts.schedule(&mut self.queue, view, it, now));
+            self.adoptions.schedule(&mut self.queue, view.store, now);
             self.backups.schedule(&mut self.queue, view, now);
             self.certificates.schedule(&mut self.queue, view.store, now);
             self.dns_records.schedule(&mut self.queue, view.observed, view.store, now);

@@ -85,7 +85,7 @@ fn stop_after_dependents(slot: &mut Slot<'_>, target: &TargetSpec<'_>, builder: 
         Some(dependency) => {
             builder.add_reason(StatusReason::WaitsForDependency { slot: slot.number, dependency })
         }
-        None => stopped::stop(slot, target, builder),
+        None => stopped::stop(slot, target, target.service.lifecycle(), builder),
     }
 }
 
@@ -130,6 +130,7 @@ pub fn reconcile(
         return ServicePlan { reconciles_on_task_start, clean_slots, ..builder.into_plan() };
     }
     let missing = modes::missing_slots(&slots, &clean_slots, input);
+    stopped::stop_single_slots(&mut slots, input, &mut builder);
 
     let revisions = slots.iter().flat_map(|slot| &slot.tasks).map(|task| task.revision);
     let mut target = TargetSpec::new(input.service, &input.global_slots, revisions);

@@ -9,6 +9,7 @@
 //! The overview is cached only while clients query it. A service is checked again only when it changes or a deadline
 //! passes, so an open view costs almost nothing, regardless of the number of tasks.
 
+mod adoptions;
 mod autoscale;
 mod capacity;
 mod certificates;
@@ -192,6 +193,7 @@ impl OverviewCache {
             .chain(cluster::volume_move_activities(view, now))
             .chain(lifecycle::hold_activities(view))
             .chain(restores::activities(view))
+            .chain(adoptions::activities(view))
             .collect();
         nodes.sort_by(|a, b| {
             let key = |node: &NodeOverview| (node.view.node.engine.hostname.clone(), node.view.node.id);
@@ -240,6 +242,7 @@ impl OverviewCache {
             .chain(self.node_loss.notice.clone())
             .chain(routes::error_notices(view, now))
             .chain(recovery::recovery_notices(view))
+            .chain(adoptions::notices(view, now))
             .chain(identity::token_notices(view, now))
             .chain(failovers::pinned_file_notices(view, now))
             .collect()

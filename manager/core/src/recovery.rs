@@ -167,7 +167,17 @@ impl SalvagedState {
         survivor: &SoleManager,
         now: Timestamp,
     ) -> Result<SingleManagerState, SalvageError> {
-        let (id, actions) = self.takeover_actions(survivor, now)?;
+        let (id, mut actions) = self.takeover_actions(survivor, now)?;
+        // These adoptions may have finished since, and their reversal would then remove live data.
+        let outdated = self
+            .store
+            .adoptions()
+            .filter(|it| !it.1.phase.is_finished() || matches!(survivor, SoleManager::Rebuild { .. }));
+        actions.extend(outdated.map(|(name, it)| Action::SetAdoption {
+            stack: name.clone(),
+            expected: it.token(),
+            adoption: None,
+        }));
         // Add elapsed time to the index and term, so that they exceed those of any earlier restore that nodes saw.
         let age = now.as_micros().saturating_sub(self.store.clock().as_micros());
         let jump = |from: u64| (from + MIN_RAFT_JUMP + age).max(now.as_micros());

@@ -16,6 +16,7 @@ mod indexes;
 mod members;
 mod networks;
 mod operators;
+mod path_nodes;
 mod placement_groups;
 mod previews;
 mod proxy_nodes;

@@ -56,6 +56,12 @@ use Scoping::{Denied, Limited, Open};
 
 /// Every operation, sorted by name for binary search.
 pub const PERMISSIONS: &[Permission] = &[
+    ("Adoptions/Forget", Admins, Write, Denied),
+    ("Adoptions/ImportImage", Admins, Write, Denied),
+    ("Adoptions/Inspect", Admins, Read, Denied),
+    ("Adoptions/List", Admins, Read, Denied),
+    ("Adoptions/Start", Admins, Write, Denied),
+    ("Adoptions/Undo", Admins, Write, Denied),
     ("CertificateAuthority/ExchangeToken", Everyone, Read, Open),
     ("CertificateAuthority/GetClock", Everyone, Local, Open),
     ("CertificateAuthority/GetRoot", Everyone, Read, Open),

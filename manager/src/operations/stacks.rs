@@ -20,13 +20,14 @@ type DeclaredVolumes = Result<Vec<String>, String>;
 
 impl Operations {
     /// Deploys a stack, and also returns each service's resolved image. An error changes nothing.
+    /// Afterwards `deploy` has the resolved images too.
     ///
     /// An existing service keeps its resolved image unless `refresh` is `Yes`. `lookup_modes` sets for each service
     /// whether a new image is looked up in its registry.
     pub async fn deploy_stack(
         &self,
         by: Principal,
-        mut deploy: DeployStack,
+        deploy: &mut DeployStack,
         lookup_modes: Vec<QueryRegistry>,
         refresh: QueryRegistry,
     ) -> Result<(DeploymentView, Vec<(String, ImageRef)>), OperationError> {
@@ -73,7 +74,12 @@ impl Operations {
         );
         let services = deploy.spec.services.iter();
         let images = services.map(|spec| (spec.name.clone(), spec.task.container.image.clone())).collect();
-        let result = self.deploy_with_retries(by, &deploy).await;
+        let result = async {
+            warnings.extend(self.survey_for_stack(&by, deploy).await?);
+            self.with_current_ports(&deploy.spec.services, || self.deploy_with_retries(by.clone(), deploy))
+                .await
+        };
+        let result = result.await;
         // No deployment follows a dry run that fails or finds no changes.
         if result.as_ref().ok().is_none_or(|view| view.changes.is_empty()) {
             self.images.end_reservations(&deploy.spec.services).await;

@@ -54,6 +54,7 @@ pub fn volume_request(
         | What::Top(_)
         | What::ExamineNetworks(_)
         | What::ComparePaths(_)
+        | What::Docker(_)
         | What::FetchLayers(_)
         | What::PruneNode(_)
         | What::Kill(_)

@@ -24,7 +24,11 @@ impl Services for Operations {
                 Status::invalid_argument("invalid request ID: must be 25 characters of 0-9 and a-z")
             })?),
         };
-        let (service, warnings) = self.create_service(by, parse_spec(spec)?, request_id).await?;
+        let spec = parse_spec(spec)?;
+        let mut warnings = self.survey_for_service(&by, &spec.0).await?;
+        let create = || self.create_service(by.clone(), spec.clone(), request_id);
+        let (service, more) = self.with_current_ports(std::slice::from_ref(&spec.0), create).await?;
+        warnings.extend(more);
         Ok(Response::new(v1::CreateServiceResponse {
             service: Some(views::wire_service(&service)),
             warnings,
@@ -41,8 +45,13 @@ impl Services for Operations {
         {
             check_client_format(&current.service.spec, knows_format).map_err(OperationError::from)?;
         }
-        let updated = self.update_service(by, service_id, version, spec?, knows_format, at_once);
-        let (service, warnings) = updated.await?;
+        let spec = spec?;
+        let mut warnings = self.survey_for_service(&by, &spec.0).await?;
+        let update = || {
+            self.update_service(by.clone(), service_id.clone(), version, spec.clone(), knows_format, at_once)
+        };
+        let (service, more) = self.with_current_ports(std::slice::from_ref(&spec.0), update).await?;
+        warnings.extend(more);
         Ok(Response::new(v1::UpdateServiceResponse {
             service: Some(views::wire_service(&service)),
             warnings,

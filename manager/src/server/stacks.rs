@@ -28,56 +28,12 @@ use crate::operations::Operations;
 impl Stacks for Operations {
     async fn deploy(&self, request: Request<v1::DeployStackRequest>) -> Reply<v1::DeployStackResponse> {
         let (by, request) = split_principal(request)?;
-        let wire = request
-            .spec
-            .ok_or_else(|| Status::invalid_argument("invalid request: the stack specification is missing"))?;
-        let v1::StackSpec { name, services, networks, volumes, files, backups, preview, project } = wire;
-        let schedule = |(volume, it): (String, v1::BackupSchedule)| it.try_into().map(|it| (volume, it));
-        let backups: BTreeMap<String, BackupSchedule> =
-            backups.into_iter().map(schedule).collect::<Result<_, _>>().map_err(from_convert_error)?;
-        let mut specs = Vec::with_capacity(services.len());
-        for service in services {
-            let service_name = service.name.clone();
-            let wanted = services::parse_spec(Some(service));
-            specs.push(wanted.map_err(|error| {
-                Status::new(error.code(), format!("service {service_name}: {}", error.message()))
-            })?);
-        }
-        let (services, lookup_modes) = specs.into_iter().unzip();
-        let spec = StackSpec {
-            name,
-            services,
-            networks: networks.into_iter().map(networks::network_spec).collect::<Result<_, _>>()?,
-            volumes: volumes.into_iter().map(volumes::volume_spec).collect::<Result<_, _>>()?,
-            files: files.into_iter().map(files::create_command).collect::<Result<Vec<CreateFile>, _>>()?,
-        };
-        let deploy = DeployStack {
-            spec,
-            version: expected_version(request.version),
-            dry_run: request.dry_run,
-            keep_removed: request.keep_removed,
-            keep_services: request.keep,
-            keep_failed: request.keep_failed,
-            // An older client sends no schedules, whatever the Compose files declare.
-            backups: (request.knows_format >= BackupSchedule::DECLARED_FORMAT || !backups.is_empty())
-                .then_some(backups),
-            client: ClientIntent {
-                supported_format: Some(request.knows_format).filter(|format| *format != 0),
-                is_draft: request.dry_run && request.list_image_volumes,
-                unmount_volumes: request.unmount_volumes.into_iter().collect(),
-                project: project.unwrap_or_default().try_into().map_err(from_convert_error)?,
-                tasks: task_intent(request.tasks.unwrap_or_default())?.into(),
-            },
-            preview: preview.map(|v1::PreviewSpec { of, name, ttl_ms }| PreviewRequest {
-                of,
-                name,
-                ttl: Duration::from_millis(ttl_ms),
-            }),
-        };
         let refresh = if request.ask_registries { QueryRegistry::Yes } else { QueryRegistry::No };
-        let (view, images) = self.deploy_stack(by, deploy, lookup_modes, refresh).await?;
+        let lists_image_volumes = request.list_image_volumes;
+        let (mut deploy, lookup_modes) = parse_deployment(request)?;
+        let (view, images) = self.deploy_stack(by, &mut deploy, lookup_modes, refresh).await?;
         let mut response = wire_deployment(view);
-        if request.list_image_volumes {
+        if lists_image_volumes {
             response.image_volumes =
                 self.image_volumes(images).await.into_iter().map(image_volumes).collect();
         }
@@ -148,6 +104,58 @@ impl Stacks for Operations {
     }
 }
 
+pub(super) fn parse_deployment(
+    request: v1::DeployStackRequest,
+) -> Result<(DeployStack, Vec<QueryRegistry>), Status> {
+    let wire = request
+        .spec
+        .ok_or_else(|| Status::invalid_argument("invalid request: the stack specification is missing"))?;
+    let v1::StackSpec { name, services, networks, volumes, files, backups, preview, project } = wire;
+    let schedule = |(volume, it): (String, v1::BackupSchedule)| it.try_into().map(|it| (volume, it));
+    let backups: BTreeMap<String, BackupSchedule> =
+        backups.into_iter().map(schedule).collect::<Result<_, _>>().map_err(from_convert_error)?;
+    let mut specs = Vec::with_capacity(services.len());
+    for service in services {
+        let service_name = service.name.clone();
+        let wanted = services::parse_spec(Some(service));
+        specs.push(wanted.map_err(|error| {
+            Status::new(error.code(), format!("service {service_name}: {}", error.message()))
+        })?);
+    }
+    let (services, lookup_modes) = specs.into_iter().unzip();
+    let spec = StackSpec {
+        name,
+        services,
+        networks: networks.into_iter().map(networks::network_spec).collect::<Result<_, _>>()?,
+        volumes: volumes.into_iter().map(volumes::volume_spec).collect::<Result<_, _>>()?,
+        files: files.into_iter().map(files::create_command).collect::<Result<Vec<CreateFile>, _>>()?,
+    };
+    let deploy = DeployStack {
+        spec,
+        version: expected_version(request.version),
+        dry_run: request.dry_run,
+        keep_removed: request.keep_removed,
+        keep_services: request.keep,
+        keep_failed: request.keep_failed,
+        // An older client sends no schedules, whatever the Compose files declare.
+        backups: (request.knows_format >= BackupSchedule::DECLARED_FORMAT || !backups.is_empty())
+            .then_some(backups),
+        client: ClientIntent {
+            supported_format: Some(request.knows_format).filter(|format| *format != 0),
+            is_draft: request.dry_run && request.list_image_volumes,
+            unmount_volumes: request.unmount_volumes.into_iter().collect(),
+            project: project.unwrap_or_default().try_into().map_err(from_convert_error)?,
+            tasks: task_intent(request.tasks.unwrap_or_default())?.into(),
+        },
+        preview: preview.map(|v1::PreviewSpec { of, name, ttl_ms }| PreviewRequest {
+            of,
+            name,
+            ttl: Duration::from_millis(ttl_ms),
+        }),
+    };
+    Ok((deploy, lookup_modes))
+}
+
 fn task_intent(wire: v1::TaskIntent) -> Result<TaskIntent, Status> {
     let exited = match v1::task_intent::Exited::try_from(wire.exited) {
         Ok(v1::task_intent::Exited::Keep) => ExitedPolicy::Keep,
@@ -165,6 +173,8 @@ fn task_intent(wire: v1::TaskIntent) -> Result<TaskIntent, Status> {
         renew_anonymous_volumes: wire.renew_anonymous_volumes.into_iter().collect(),
         no_recreate: wire.no_recreate,
         no_start: wire.no_start,
+        allows_second_writer: wire.allows_second_writer,
+        replaces_docker: wire.replaces_docker,
         exited,
         other_count_defaults,
     })

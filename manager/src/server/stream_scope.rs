@@ -25,7 +25,7 @@ pub(super) async fn limit_request(
         }
         What::PruneNode(_) => "prune a node's caches",
         What::ExamineNetworks(_) => "examine a node's networks",
-        What::ComparePaths(_) | What::CopyVolumeToHost(_) => "access a node's paths",
+        What::ComparePaths(_) | What::CopyVolumeToHost(_) | What::Docker(_) => "access a node's paths",
         // These name one task.
         What::Exec(_)
         | What::Attach(_)

@@ -416,6 +416,7 @@ fn audit_entry(what: What) -> Option<(Verb, String)> {
         What::Stats(_)
         | What::Top(_)
         | What::ExamineNetworks(_)
+        | What::Docker(_)
         | What::ComparePaths(_)
         | What::CopyVolumeToHost(_)
         | What::FetchLayers(_)

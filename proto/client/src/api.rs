@@ -69,6 +69,7 @@ impl Api {
 
     clients! {
         has_lists: false;
+        adoptions: adoptions_client::AdoptionsClient,
         clusters: clusters_client::ClustersClient,
         events: events_client::EventsClient,
         files: files_client::FilesClient,

@@ -77,6 +77,11 @@ impl<'a> Container<'a> {
 
     /// Returns the name under which the Docker API serves the container.
     pub fn docker_name(&self) -> String {
+        if has_containers(self.service) { self.name() } else { self.swarm_name() }
+    }
+
+    /// Returns the name that Docker Swarm gives the container.
+    pub fn swarm_name(&self) -> String {
         match self.service_task() {
             Some(task) => format!("{}.{}.{}", task.service_name, task.slot, task.id),
             None => self.service.name().to_owned(),
@@ -152,6 +157,15 @@ pub fn project_of(service: &v1::Service) -> Option<&str> {
         return container_label(service, Stack::COMPOSE_PROJECT_LABEL);
     }
     service.spec.as_ref()?.labels.get(Stack::LABEL).map(String::as_str)
+}
+
+/// Whether each replica is a Compose container, which outlives its tasks.
+pub fn has_containers(service: &v1::Service) -> bool {
+    service.spec.as_ref().is_some_and(|it| it.labels.has_containers())
+}
+
+pub fn stopped_slots(service: &v1::Service) -> std::collections::BTreeSet<u32> {
+    service.spec.as_ref().map(|it| it.labels.stopped_slots()).unwrap_or_default()
 }
 
 pub fn is_one_off(service: &v1::Service) -> bool {

@@ -1,13 +1,15 @@
 //! Stops, starts and edits services. Each function begins with the service as its caller has last read it.
 
-use swarm_model::STATE_FORMAT;
+use std::collections::BTreeSet;
+
+use swarm_model::{STATE_FORMAT, SystemFields};
 use swarm_proto::v1;
 use tonic::{Code, Status};
 
 use crate::api::Api;
 
 /// The maximum number of attempts at an update that conflicts with concurrent changes to the service.
-const MAX_UPDATE_ATTEMPTS: u32 = 5;
+const MAX_UPDATE_ATTEMPTS: u32 = 20;
 
 pub struct Edited {
     pub before: v1::ServiceSpec,
@@ -77,7 +79,17 @@ pub async fn start(
 ) -> Result<Edited, Status> {
     edit(api, service, |spec| {
         spec.stopped = false;
+        spec.labels.set_stopped_slots([].into());
         prepare(spec);
     })
     .await
+}
+
+/// Stops or starts one replica. `slots` has all slots of the service, which is stopped when none of them runs.
+pub fn set_slot_stopped(spec: &mut v1::ServiceSpec, slots: &BTreeSet<u32>, slot: u32, is_stopped: bool) {
+    let mut stopped = if spec.stopped { slots.clone() } else { spec.labels.stopped_slots() };
+    stopped.retain(|it| *it != slot && slots.contains(it));
+    stopped.extend(is_stopped.then_some(slot));
+    spec.stopped = stopped.is_superset(slots);
+    spec.labels.set_stopped_slots(if spec.stopped { BTreeSet::new() } else { stopped });
 }

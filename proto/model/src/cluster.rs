@@ -77,6 +77,9 @@ pub struct Cluster {
     /// When an upgrade brought placement by memory. It leaves older services and tasks as they are.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory_placement_since: Option<Timestamp>,
+    /// By stack name.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub adoptions: std::collections::BTreeMap<String, std::sync::Arc<crate::Adoption>>,
     /// The last delivery error, while deliveries to the alert webhook keep failing.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub alert_failure: Option<String>,

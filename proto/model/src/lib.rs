@@ -4,6 +4,7 @@
 //! API boundary. After that, required values are not optional and nothing is left to parse.
 #![forbid(unsafe_code)]
 
+mod adoption;
 mod autoscale;
 mod backup;
 mod canary;
@@ -86,6 +87,7 @@ mod volume;
 mod volume_hold;
 mod volume_host_path;
 
+pub use adoption::{AdoptedContainer, AdoptedEngine, AdoptedService, Adoption, AdoptionPhase, AdoptionPlan};
 pub use autoscale::Autoscale;
 pub use backup::{
     BackupCommand, BackupFailure, BackupLocation, BackupSchedule, FirstBackup, check_age_recipients,
@@ -154,7 +156,7 @@ pub use port::{
     PortRange, PortSpec, Protocol, SessionAffinity, TrafficPolicy,
 };
 pub use preview::{Preview, RestoredPreview};
-pub use project_record::{Delivery, FullUpload, PathRecord, PathStorage, ProjectRecord};
+pub use project_record::{Delivery, FullUpload, PathNodes, PathRecord, PathStorage, ProjectRecord};
 pub use readiness::{FailingCheck, PortStatus, ReadinessPolicy, WaivablePorts};
 pub use rebuild::{BackupContents, ListedVolume, Rebuild};
 pub use resources::{Limits, Resources, format_size};
@@ -180,7 +182,8 @@ pub use stack::{Stack, StackRevision, StackState, StackStatus, VolumeSpec};
 pub use stack_history::RevisionOutcome;
 pub use swarm_text::{shell_quote, single_quote, units};
 pub use system_fields::{
-    BridgeState, DockerContainer, HostPathKind, PulledImage, SECRET_COMMAND_LABEL, SystemFields,
+    BridgeState, DockerContainer, HostPathKind, PulledImage, SECOND_WRITER_LABEL, SECRET_COMMAND_LABEL,
+    SystemFields,
 };
 pub use task::{ContainerRestarts, Outcome, Task, TaskStatus};
 pub use task_state::{DesiredState, StateOwner, TaskState};

@@ -1,8 +1,10 @@
 //! The record of where a deployment stores each path of its Compose project. See ADR 34.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+
+use crate::NodeId;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProjectRecord {
@@ -15,6 +17,17 @@ pub struct ProjectRecord {
     /// The read-only directories whose files this revision replaced, by volume name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub deliveries: BTreeMap<String, Delivery>,
+    /// The node that the stack's new data prefers. Only a stack's first deployment sets it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub home_node: Option<NodeId>,
+    /// By service name, the nodes that have the service's host paths, if other nodes lack them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub path_nodes: BTreeMap<String, PathNodes>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PathNodes {
+    pub nodes: BTreeSet<NodeId>,
 }
 
 /// A version of a directory that services only read.

@@ -3,10 +3,12 @@
 //! Released clients, agents and managers read and write these labels, so the keys and values are frozen. No other module
 //! names the keys (`tests/tidy`). An operator can set any label, so a field is as untrusted as the rest of its object.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The key of [`SystemFields::is_from_command`], for the message that explains how to remove it.
 pub const SECRET_COMMAND_LABEL: &str = "swarm.secret.command";
+/// The key of [`SystemFields::allows_second_writer`].
+pub const SECOND_WRITER_LABEL: &str = "swarm.allow-second-writer";
 
 /// Each row has a getter, a setter, the type and the label's key.
 macro_rules! fields {
@@ -56,6 +58,16 @@ fields! {
     container_name, set_container_name: Option<&String> = "swarm.container-name";
     /// The comma-separated dependencies with `restart: true`. In exact mode, the client restarts the service with them.
     restarts_with, set_restarts_with: Option<&String> = "swarm.restarts-with";
+    /// Whether the service may write to a host path beside a container of Docker. It is also read from container labels.
+    allows_second_writer, set_allows_second_writer: bool = SECOND_WRITER_LABEL;
+    /// Whether the Docker API shows each replica as a Compose container. Exact mode sets it on new services.
+    has_containers, set_has_containers: bool = "swarm.compose-containers";
+    /// The slots that `docker stop` has stopped while the service keeps running.
+    stopped_slots, set_stopped_slots: BTreeSet<u32> = "swarm.stopped-slots";
+    /// The slot that `docker rm` has chosen for its scale-down.
+    removed_slot, set_removed_slot: Option<u64> = "swarm.removed-slot";
+    /// The newest revision whose tasks need no update, because `up --no-recreate` has added replicas beside them.
+    kept_revision, set_kept_revision: Option<u64> = "swarm.kept-revision";
 
     // Images.
     /// The names of the arguments with which `compose build` overrode the files. `up` does not rebuild such an image
@@ -146,6 +158,9 @@ encodings! {
     bool: |text| text.is_some(), |it| it.then_some("true");
     Option<&'a String>: |text| text, |it| it;
     Option<u64>: |text| text?.parse().ok(), |it| Some(it?.to_string());
+    BTreeSet<u32>:
+        |text| text.into_iter().flat_map(|it| it.split(',')).flat_map(str::parse).collect(),
+        |it| (!it.is_empty()).then(|| Vec::from_iter(it.iter().map(u32::to_string)).join(","));
     Option<DockerContainer>:
         |text| Some(if text? == "auto-remove" { DockerContainer::AutoRemove } else { DockerContainer::Keep }),
         |it| Some(if it? == DockerContainer::AutoRemove { "auto-remove" } else { "keep" });

@@ -6,6 +6,7 @@
 #[macro_use]
 mod tables;
 
+mod adoption;
 mod container;
 mod field;
 mod file;

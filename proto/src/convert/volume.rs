@@ -11,7 +11,8 @@ use crate::v1 as wire;
 messages! {
     VolumeHostPath as VolumeDirectory { node as node_id, path, is_file }
     HostSource { path, is_file, beneath }
-    ProjectRecord { paths, files, is_from_ci, deliveries }
+    ProjectRecord { paths, files, is_from_ci, deliveries, home_node, path_nodes }
+    PathNodes { nodes }
     Delivery { before, after, rollback }
     FullUpload { newest_micros, bytes, digest }
     PathRecord { storage, real_path }

@@ -30,18 +30,33 @@ impl LocalCopy {
         options: &Options,
         cancelled: Arc<AtomicBool>,
     ) -> Result<Self, SendError> {
+        Self::start_as(
+            volume,
+            Destination { directory, name: COPY_NAME, id: "0", keep_free_bytes },
+            options,
+            cancelled,
+        )
+    }
+
+    /// Like [`Self::start`], for a copy that gets the name of `to`.
+    pub fn start_as(
+        volume: &Path,
+        to: Destination<'_>,
+        options: &Options,
+        cancelled: Arc<AtomicBool>,
+    ) -> Result<Self, SendError> {
+        let Destination { directory, keep_free_bytes, .. } = to;
+        let (name, id) = (to.name.to_owned(), to.id.to_owned());
         let failed = |source| SendError::Connection { source };
         let ((sending, receiving), owned) = (UnixStream::pair().map_err(failed)?, directory.to_owned());
         let receiver = thread::Builder::new().name("volume-snapshot".to_owned()).spawn(move || {
             // The sender reports all errors.
-            let _ = receive(
-                receiving,
-                Destination { directory: &owned, name: COPY_NAME, id: "0", keep_free_bytes },
-            );
+            let _ =
+                receive(receiving, Destination { directory: &owned, name: &name, id: &id, keep_free_bytes });
         });
         let receiver = JoinOnDrop(Some(receiver.map_err(failed)?));
         let sender = Sender::start(volume, Cancellable(sending, cancelled), options)?;
-        Ok(Self { sender, path: directory.join(COPY_NAME), _receiver: receiver })
+        Ok(Self { sender, path: directory.join(to.name), _receiver: receiver })
     }
 
     /// Whether [`Self::read_frozen`] has to read the whole volume.
@@ -57,6 +72,11 @@ impl LocalCopy {
     /// Reads the remaining changes while all writers are frozen. Call [`Self::store`] after they have resumed.
     pub fn read_frozen(&mut self) -> Result<(), SendError> {
         self.sender.run_frozen_round().map(drop)
+    }
+
+    /// Copies the remaining changes after all writers have stopped.
+    pub fn run_last_round(&mut self) -> Result<(), SendError> {
+        self.sender.run_last_round().map(drop)
     }
 
     pub fn store(&mut self) -> Result<(), SendError> {

@@ -48,6 +48,7 @@ impl Command {
     pub fn set_compose_mode(&mut self, mode: ComposeMode) -> ComposeMode {
         let project = match self {
             Self::Up(args) => &mut args.deploy.stack_args.project,
+            Self::Adopt(args) => &mut args.project,
             Self::Down(args) => &mut args.project,
             Self::Compose(args) => &mut args.project,
             _ => return ComposeMode::default(),

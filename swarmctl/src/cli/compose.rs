@@ -32,7 +32,7 @@ pub struct ComposeGlobalArgs {
     /// Only show what the command would change; a command that cannot show that fails
     #[arg(long, global = true)]
     pub dry_run: bool,
-    /// With quiet, up and down show no progress; the other values have no effect
+    /// With quiet, up and down show no progress; in exact mode, json prints events; the other values have no effect
     #[arg(long, global = true, hide = true, value_parser = ["auto", "tty", "plain", "json", "quiet"])]
     pub progress: Option<String>,
     /// Accepted for Compose compatibility; the output has no colors

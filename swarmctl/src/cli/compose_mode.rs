@@ -23,6 +23,8 @@ pub struct ComposeMode {
     pub keeps_one_offs: bool,
     /// `up` does not build an image that exists.
     pub keeps_built_images: bool,
+    /// On a node, a new project's data prefers that node.
+    pub keeps_data_here: bool,
 }
 
 impl ComposeMode {
@@ -35,5 +37,6 @@ impl ComposeMode {
         attaches: true,
         keeps_one_offs: true,
         keeps_built_images: true,
+        keeps_data_here: true,
     };
 }

@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 const GROUPS: [(&str, &[&str]); 6] = [
-    ("Common", &["up", "down", "status", "logs", "exec", "ps", "compose", "ui"]),
+    ("Common", &["up", "down", "adopt", "status", "logs", "exec", "ps", "compose", "ui"]),
     ("Diagnostic", &["explain", "events", "top", "stats", "capacity", "inspect"]),
     ("Container", &["run", "start", "stop", "restart", "kill", "attach", "cp", "port-forward"]),
     ("Image", &["build", "images", "pull", "login", "logout", "image", "builder", "registry"]),

@@ -3,12 +3,15 @@
 use std::ffi::OsString;
 use std::path::Path;
 
+use sha2::{Digest, Sha256};
+
 use crate::cli::compose_mode::{COMPOSE_VERSION, ComposeMode, MODE_ENV_VAR};
 use crate::connection::selection_variables::{CONTEXT_ENV_VAR, HOST_ENV_VAR};
 use crate::failure::{Failure, Result};
 
 /// Docker's CLI sets it for a plugin, and passes its own options before the plugin's name.
 const PLUGIN_ENV_VAR: &str = "DOCKER_CLI_PLUGIN_ORIGINAL_CLI_COMMAND";
+const MAX_CONFIG_BYTES: usize = 16 << 20;
 /// The options of Docker's CLI that take a value.
 const DOCKER_OPTIONS: [&str; 10] = [
     "--config",
@@ -57,13 +60,19 @@ impl Invocation {
         if arguments.get(1).is_some_and(|word| word == "docker-cli-plugin-metadata") {
             return Ok(Self::PluginMetadata);
         }
-        let stated = variable(PLUGIN_ENV_VAR).and_then(|_| take_docker_options(&mut words));
+        let mut config = variable("DOCKER_CONFIG").or(variable("HOME").map(|home| format!("{home}/.docker")));
+        let stated = variable(PLUGIN_ENV_VAR).and_then(|_| take_docker_options(&mut words, &mut config));
+        let mut words = Vec::from_iter(words);
+        if words.first().is_some_and(|it| it == "--version" || it == "-v") {
+            words[0] = "version".into();
+        }
         let selection = match stated {
             Some(option) => Some(option),
             None if variable(CONTEXT_ENV_VAR).or(variable(HOST_ENV_VAR)).is_some() => None,
             None => [("--host", "DOCKER_HOST"), ("--context", "DOCKER_CONTEXT")]
                 .into_iter()
-                .find_map(|(flag, name)| Some((flag, variable(name)?))),
+                .find_map(|(flag, name)| Some((flag, variable(name)?)))
+                .or_else(|| Some(("--context", remote_context(Path::new(&config?))?))),
         };
         let selection = selection.map(cluster_option).transpose()?.flatten();
         let start = ["swarmctl".to_owned()].into_iter().chain(selection).chain(["compose".to_owned()]);
@@ -71,9 +80,27 @@ impl Invocation {
     }
 }
 
+/// Returns the context that `docker context use` has selected, unless it is known to have a local socket.
+fn remote_context(config: &Path) -> Option<String> {
+    let read = |path: &str| {
+        let text =
+            swarm_compose::text_file::read(std::fs::File::open(config.join(path)).ok()?, MAX_CONFIG_BYTES)
+                .ok()?;
+        serde_json::from_str::<serde_json::Value>(&text).ok()
+    };
+    let name = read("config.json")?["currentContext"].as_str().filter(|it| !it.is_empty())?.to_owned();
+    let digest = Vec::from_iter(Sha256::digest(&name).iter().map(|it| format!("{it:02x}"))).concat();
+    let context = read(&format!("contexts/meta/{digest}/meta.json")).unwrap_or_default();
+    context["Endpoints"]["docker"]["Host"]
+        .as_str()
+        .is_none_or(|it| !it.starts_with("unix://"))
+        .then_some(name)
+}
+
 /// Consumes the words up to and including `compose`. Returns the option that selects a daemon, if any.
 fn take_docker_options(
     words: &mut (impl Iterator<Item = OsString> + Clone),
+    config: &mut Option<String>,
 ) -> Option<(&'static str, String)> {
     let (mut rest, mut selection) = (words.clone(), None);
     loop {
@@ -93,6 +120,7 @@ fn take_docker_options(
         };
         match name {
             "-c" | "--context" => selection = Some(("--context", value)),
+            "--config" => *config = Some(value),
             "-H" | "--host" => selection = Some(("--host", value)),
             _ => {}
         }
@@ -132,6 +160,32 @@ mod tests {
     }
 
     #[test]
+    fn a_remote_current_context_of_docker_is_never_ignored() {
+        let home = tempfile::tempdir().unwrap();
+        let meta = home
+            .path()
+            .join("contexts/meta/ca978112ca1bbdcafac231b39a23dc4da786eff8147c4e72b9807785afee48bb");
+        std::fs::create_dir_all(&meta).unwrap();
+        std::fs::write(home.path().join("config.json"), r#"{"currentContext": "a"}"#).unwrap();
+        for (host, variable, option) in [
+            ("tcp://a", "A=", " --context=a"),
+            ("ssh://a", "A=", " --context=a"),
+            ("unix:///a", "A=", ""),
+            ("tcp://a", "SWARMCTL_CONTEXT=b", ""),
+            ("tcp://a", "SWARM_HOST=/b", ""),
+            ("tcp://a", "DOCKER_HOST=unix:///b", ""),
+        ] {
+            std::fs::write(
+                meta.join("meta.json"),
+                serde_json::json!({"Endpoints": {"docker": {"Host": host}}}).to_string(),
+            )
+            .unwrap();
+            let line = format!("DOCKER_CONFIG={} {variable} docker-compose up", home.path().display());
+            assert_eq!(read(&line), format!("Exact swarmctl{option} compose up"), "{host} {variable}");
+        }
+    }
+
+    #[test]
     fn the_name_and_the_variables_select_the_mode_and_the_cluster() {
         for (line, expected) in [
             ("swarmctl up", "Native swarmctl up"),
@@ -139,6 +193,7 @@ mod tests {
             ("SWARMCTL_COMPOSE=docker swarmctl up", "Exact swarmctl up"),
             ("SWARMCTL_COMPOSE=yes swarmctl up", "error"),
             ("/bin/docker-compose -f a up", "Exact swarmctl compose -f a up"),
+            ("docker-compose --version", "Exact swarmctl compose version"),
             ("docker-compose docker-cli-plugin-metadata", "metadata"),
             ("DOCKER_HOST=ssh://a docker-compose up", "Exact swarmctl --host=ssh://a compose up"),
             ("DOCKER_HOST=ssh://a SWARMCTL_CONTEXT=b docker-compose up", "Exact swarmctl compose up"),

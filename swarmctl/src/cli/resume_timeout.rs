@@ -33,6 +33,7 @@ impl Command {
                 _ => None,
             },
             Self::Up(_)
+            | Self::Adopt(_)
             | Self::Cp(_)
             | Self::Image(ImageCommand::Build(_) | ImageCommand::Load { .. } | ImageCommand::Save { .. })
             | Self::Volume(VolumeCommand::Import { .. } | VolumeCommand::Export { .. }) => {

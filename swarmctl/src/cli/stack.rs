@@ -141,6 +141,9 @@ pub struct StackSpecArgs {
     /// If an uploaded directory was replaced locally, keep the data in its volume and copy only the edited files
     #[arg(long)]
     pub merge_local_files: bool,
+    /// Start a service even if a container of Docker with the same service or image writes to its host path
+    #[arg(long)]
+    pub allow_second_writer: bool,
     #[command(flatten)]
     pub preview: PreviewArgs,
     #[arg(skip)]

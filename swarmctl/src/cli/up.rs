@@ -151,6 +151,7 @@ pub struct UpOptions {
     /// The services that `--exit-code-from` and `--attach` name, with the flag.
     pub named_services: Vec<(&'static str, String)>,
     pub stop_timeout: StopTimeout,
+    pub adopted: Option<super::DockerFacts>,
 }
 
 #[derive(Debug, Args)]

@@ -11,6 +11,7 @@ mod list;
 mod logs;
 mod older_clusters;
 mod one_off;
+pub mod progress_json;
 mod ps;
 mod pull;
 mod remove;
@@ -109,6 +110,7 @@ async fn dry_run(client: &Client, project: &ProjectArgs, command: &ComposeComman
     }
     let deployed = deployed::DeployedServices::find(client, &selection, services).await?;
     for container in deployed.containers().iter().filter(|it| !is_one_off(it.service)) {
+        progress_json::print_dry_run(command, container);
         eprintln!("dry run: would {verb} {} ({})", container.name(), container.state_name());
     }
     Ok(())

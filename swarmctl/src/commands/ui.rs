@@ -94,6 +94,7 @@ fn needs_terminal(command: &Command) -> bool {
         },
         Command::Up(args) => args.foreground.watch,
         Command::Explain(_)
+        | Command::Adopt(_)
         | Command::Capacity(_)
         | Command::Ps(_)
         | Command::Container(_)

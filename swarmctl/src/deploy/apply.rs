@@ -64,7 +64,7 @@ pub async fn deploy(
 
 /// Prepares the volumes and the running tasks for the deployment. Returns the error for an edit that cannot be delivered,
 /// which must not keep exited services from running again.
-async fn copy_data(
+pub async fn copy_data(
     client: &Client,
     args: &DeployArgs,
     prepared: &mut PreparedDeployment,

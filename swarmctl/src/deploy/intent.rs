@@ -46,6 +46,8 @@ pub fn task_intent(
         }),
         no_recreate: args.up.no_recreate,
         no_start: args.up.no_start,
+        allows_second_writer: args.allow_second_writer,
+        replaces_docker: args.up.adopted.is_some(),
         exited: exited_policy(args).into(),
         other_count_defaults: defaults.collect(),
     }

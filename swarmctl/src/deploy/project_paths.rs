@@ -88,7 +88,12 @@ pub async fn translate(
     *volumes = plan.volumes;
     let storage = Storage { paths: &facts.local, volumes, host_paths: plan.host_paths };
     let mut stack = translation.finish(&storage).map_err(project::to_failure)?;
-    let missing_dirs = assign_host_paths(&mut stack, plan.directories, &plan.checkout);
+    let missing_dirs = assign_host_paths(
+        &mut stack,
+        plan.directories,
+        &plan.checkout,
+        facts.node.as_ref().map_or("", |it| &it.id),
+    );
     stack.notes.extend(plan.notes);
     stack.project.is_from_ci = facts.outline.project.is_from_ci;
     stack.project.files.extend(facts.node.iter().flat_map(|_| record::compose_files(&project.application)));
@@ -112,16 +117,20 @@ fn assign_host_paths(
     stack: &mut Stack,
     directories: BTreeMap<String, VolumeHostPath>,
     checkout: &Checkout,
+    local_node: &str,
 ) -> BTreeSet<String> {
     let mut missing = BTreeSet::new();
     for (name, directory) in directories {
+        let is_local = directory.node.to_string() == local_node;
         let inside = stack.project_paths.iter().filter(|(_, path)| path.volume.as_ref() == Some(&name));
-        missing.extend(inside.map(|(source, _)| source.clone()).filter(|it| !Path::new(it).exists()));
+        missing.extend(
+            inside.map(|(source, _)| source.clone()).filter(|it| is_local && !Path::new(it).exists()),
+        );
         let Some(volume) = stack.volumes.get_mut(&name) else { continue };
         let kind = if directory.is_file { HostPathKind::File } else { HostPathKind::Directory };
         volume.labels.set_host_path_kind(Some(kind));
         volume.labels.set_transient(checkout.has(&directory.path, CheckoutUse::Transient));
-        let disk = lost_data::mount_point(Path::new(&directory.path));
+        let disk = lost_data::mount_point(Path::new(&directory.path)).filter(|_| is_local);
         volume.labels.set_mount_point(disk.map(|disk| disk.display().to_string()).as_ref());
         (volume.seed_path, volume.host_path) = (None, Some(directory));
     }

@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 
 use swarm_compose::Project;
-use swarm_compose::cluster::Stack;
+use swarm_compose::cluster::{Content, Stack};
 use swarm_model::{DependencyCondition, FailureAction, RestartCondition};
 use swarm_proto::v1;
 
 use super::pulled_images;
-use crate::cli::{Pull, StackSpecArgs, UpOptions};
+use crate::cli::{DockerFacts, Pull, StackSpecArgs, UpOptions};
 use crate::connection::client::Client;
+use crate::connection::local_node;
 use crate::failure::{Failure, Result};
 use crate::services::stop_timeout;
 
@@ -22,6 +23,13 @@ pub async fn apply(
     let options = &args.up;
     if args.images.pull != Pull::Always {
         pulled_images::apply(client, stack).await?;
+    }
+    match &options.adopted {
+        Some(facts) => apply_docker_facts(facts, stack),
+        None if args.project.mode.keeps_data_here => {
+            stack.project.home_node = home_node(client, project).await?
+        }
+        None => {}
     }
     if let Some((flag, name)) = options.named_services.iter().find(|it| !stack.services.contains_key(&it.1)) {
         let available: Vec<&str> = stack.services.keys().map(String::as_str).collect();
@@ -39,6 +47,36 @@ pub async fn apply(
         disable_retries(project, stack, &tasks);
     }
     Ok(())
+}
+
+fn apply_docker_facts(facts: &DockerFacts, stack: &mut Stack) {
+    for (name, member) in &mut stack.services {
+        member.spec.stopped |= facts.stopped.contains(name);
+        if let Some(digest) = facts.images.get(name) {
+            (member.build, member.spec.task.container.image.digest) = (None, digest.clone());
+        }
+    }
+    for (key, content) in &facts.files {
+        stack.files.entry(key.clone()).and_modify(|it| it.content = Content::CommandOutput(content.clone()));
+    }
+    (stack.project.home_node, stack.project.path_nodes) = (facts.home_node, facts.path_nodes.clone());
+}
+
+/// Returns the node on which this command runs, if the stack is new.
+async fn home_node(client: &Client, project: &Project) -> Result<Option<swarm_model::NodeId>> {
+    let exists = |it: &v1::Stack| it.name == project.project_name && it.state() != v1::stack::State::Removing;
+    if project.preview.is_some() || client.list_stacks().await?.iter().any(exists) {
+        return Ok(None);
+    }
+    let id = match client.local("up") {
+        Ok(mut local) => local.status(v1::LocalStatusRequest {}).await.ok().map(|it| it.into_inner().node_id),
+        Err(_) => {
+            let nodes = client.list_nodes().await?;
+            let found = local_node::find(client, nodes.iter().collect(), &[&project.directory]).await;
+            found.ok().flatten().map(|it| it.id.clone())
+        }
+    };
+    Ok(id.and_then(|it| it.parse().ok()))
 }
 
 /// Applies `-t` (the stop timeout) to the services whose tasks the deployment replaces or removes.

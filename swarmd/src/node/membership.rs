@@ -420,6 +420,7 @@ fn start_agent(
         node: identity.node,
         engine: engine.clone(),
         device_directories: config.cdi_spec_dirs.clone(),
+        docker_engine: config.docker_engine.clone(),
         cgroup_parent: config.cgroup_parent.clone(),
         shim_executable: "/proc/self/exe".into(),
         executable_path: std::env::current_exe()

@@ -1,7 +1,7 @@
 # shellcheck shell=bash disable=SC2154
-# Runs docs/start/from-swarm.md against Debian's Docker, which gets its own network namespace and directory.
+# Runs docs/start/from-docker.md against Debian's Docker, which gets its own network namespace and directory.
 cp stack.yml "$scratch/"
-follow start/from-swarm.md
+follow start/from-docker.md
 export DOCKER_HOST=unix://$scratch/docker.sock COMPOSE_FILE=stack.yml COMPOSE_PROJECT_NAME=blog
 # shellcheck disable=SC2016
 unshare --net sh -c 'ip link set lo up && exec dockerd --iptables=false --data-root "$PWD/data" --exec-root "$PWD/exec" \

@@ -28,6 +28,18 @@ pub struct DockerEngine {
 impl DockerEngine {
     /// Starts an engine on the same disk as the cluster's nodes. It must be dropped before the cluster.
     pub fn start(cluster: &Cluster) -> anyhow::Result<Self> {
+        Self::start_in(cluster, None)
+    }
+
+    /// Starts an engine in the network namespace of a node, which needs `Options::has_docker`.
+    pub fn beside(cluster: &Cluster, node: u16) -> anyhow::Result<Self> {
+        cluster.run_on(node, "echo 1 >/proc/sys/net/ipv4/ip_forward");
+        let engine = Self::start_in(cluster, Some(node))?;
+        std::os::unix::fs::symlink(engine.socket(), cluster.engine_socket(node))?;
+        Ok(engine)
+    }
+
+    fn start_in(cluster: &Cluster, node: Option<u16>) -> anyhow::Result<Self> {
         let directory = tempfile::tempdir_in(cluster.directory())?;
         let path = |name| directory.path().join(name);
         let config = json!({
@@ -41,13 +53,18 @@ impl DockerEngine {
         fs::create_dir(path("bin"))?;
         std::os::unix::fs::symlink(IPTABLES.path()?, path("bin/iptables"))?;
         let log = path("log");
-        let daemon = Command::new("unshare")
-            .args(["--net", "--mount", "sh", "-c", START_SCRIPT])
+        let mut command = Command::new("unshare");
+        command
+            .args(node.is_none().then_some("--net"))
+            .args(["--mount", "sh", "-c", START_SCRIPT])
             .current_dir(&directory)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
-            .stderr(File::create(&log)?)
-            .spawn()?;
+            .stderr(File::create(&log)?);
+        let daemon = match node {
+            Some(node) => cluster.network().spawn(node, &mut command)?,
+            None => command.spawn()?,
+        };
         let mut engine = Self { daemon, directory };
         let log = || fs::read_to_string(&log).unwrap_or_default();
         let is_running = eventually("dockerd listens", || match engine.daemon.try_wait() {

@@ -7,7 +7,7 @@ pub mod commit;
 pub mod dashboard;
 pub mod distance;
 pub mod docker_api;
-mod docker_engine;
+pub mod docker_engine;
 pub mod exec;
 pub mod failover;
 pub mod fleet;

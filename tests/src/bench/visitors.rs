@@ -1,6 +1,7 @@
 //! Measures what the visitors of ordinary Compose applications see during releases, drains, scale-downs and the loss of a
 //! server, and whether the cluster reports the truth. `docs/internals/benchmarks.md` describes the method.
 
+pub mod adopt;
 mod client;
 mod docker;
 mod etcd;

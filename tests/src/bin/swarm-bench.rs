@@ -90,6 +90,8 @@ enum Benchmark {
     Up(up::Options),
     /// Round trips of commands, and rates of transfers, from a laptop at 100 ms, against Docker Compose and ssh (root)
     Distance(distance::Options),
+    /// Lost writes and downtime while a site moves in from Docker and back, against docker compose restart (root)
+    Adopt(visitors::adopt::Options),
     /// `service create` and `update` of three replicas with `--wait-until ready`, against Docker Swarm (root)
     Ready(ready::Options),
     /// Time until a preview of five services serves HTTPS; what 100 sleeping and expired previews leave behind (root)
@@ -147,6 +149,7 @@ impl Benchmark {
             Self::Backup(options) => cluster(&options.programs()),
             Self::Build(options) => cluster(&options.programs()),
             Self::Ingress(options) => cluster(&options.programs()),
+            Self::Adopt(_) => cluster(&visitors::adopt::programs()),
             Self::Distance(_) => cluster(&distance::programs()),
             Self::Up(options) => cluster(&options.programs()),
             Self::Rebuild(options) => cluster(&options.programs()),
@@ -215,6 +218,7 @@ fn run(arguments: &Arguments) -> anyhow::Result<()> {
         Benchmark::Outliers(options) => outliers::run(options)?,
         Benchmark::Visitors(options) => visitors::run(options)?,
         Benchmark::Steady(options) => fleet::steady::run(options)?,
+        Benchmark::Adopt(options) => visitors::adopt::run(options)?,
         Benchmark::Distance(options) => distance::run(options)?,
         Benchmark::Up(options) => up::run(options)?,
         Benchmark::Preview(options) => preview::run(options)?,

@@ -42,6 +42,8 @@ pub struct Options {
     pub disk_bytes: Option<u64>,
     /// Whether the data directories of all nodes are on tmpfs.
     pub in_memory: bool,
+    /// Whether each node expects a Docker Engine at [`Cluster::engine_socket`].
+    pub has_docker: bool,
     /// The directory of the `swarmd` that the nodes start with, or `None` to use this build.
     pub programs: Option<PathBuf>,
     /// The `swarmctl` that runs the commands, or `None` to use this build.
@@ -202,6 +204,10 @@ impl Cluster {
 
     pub fn socket(&self, number: u16) -> PathBuf {
         self.root.join(format!("{number}.sock"))
+    }
+
+    pub fn engine_socket(&self, number: u16) -> PathBuf {
+        self.socket(number).with_extension("engine")
     }
 
     pub fn cgroup_parent(&self, number: u16) -> String {

@@ -7,6 +7,7 @@ mod discovery;
 mod files;
 mod images;
 mod live_changes;
+mod mixed_scripts;
 mod run_options;
 mod scopes;
 mod swarm_objects;

@@ -123,3 +123,16 @@ pub(super) fn delete_volume(storage: Arc<Storage>, volume: String, epoch: u64, t
     let work = move |storage: &Storage| remove(storage).map_err(|error| chain(&error));
     storage.node.run_blocking(&storage, work, |result| Event::VolumeDeleted { volume, result });
 }
+
+/// Reports the volumes with data that Docker has on this host, until the agent stops.
+pub async fn report_docker_volumes(node: Arc<LocalNode>) {
+    const INTERVAL: std::time::Duration = std::time::Duration::from_secs(30);
+    let engine = crate::docker_engine::DockerEngine::new(node.config.docker_engine.clone());
+    let reports = async {
+        loop {
+            node.managers.reports.set_docker_volumes(engine.volumes_with_data().await.unwrap_or_default());
+            tokio::time::sleep(INTERVAL).await;
+        }
+    };
+    node.stopping.run_until_cancelled(reports).await;
+}

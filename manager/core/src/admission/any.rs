@@ -8,10 +8,10 @@ use super::restore_run::{EndRestore, RecordRestore, ResumeRestore, StartRestore}
 use super::scope::{CheckScope, ScopeCheck, commands};
 use super::{Admission, AdmissionDecision, Command};
 use super::{
-    autoscale::WakeService, backup::*, canary::*, certificates::*, cluster::*, file::*, image::*,
-    move_volume::*, network::*, node::*, operator::*, rebuild::*, relocate::*, remove_volume::*,
-    restore_volume::*, rollback::*, service::*, stack::*, task_access::*, transient_mount::*, volume::*,
-    volume_directory::*,
+    adoption::ChangeAdoption, autoscale::WakeService, backup::*, canary::*, certificates::*, cluster::*,
+    file::*, image::*, move_volume::*, network::*, node::*, operator::*, rebuild::*, relocate::*,
+    remove_volume::*, restore_volume::*, rollback::*, service::*, stack::*, task_access::*,
+    transient_mount::*, volume::*, volume_directory::*,
 };
 use crate::views::ApiError;
 
@@ -135,5 +135,6 @@ any_command! {
     RemoveStack => remove_stack,
     VerifyStack => verify_stack,
     ContinueRebuild => deny,
+    ChangeAdoption => deny,
     CheckScope => check_scope,
 }

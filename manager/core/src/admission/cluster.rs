@@ -97,6 +97,7 @@ impl Command for Box<CreateCluster> {
             announced_problems: [].into(),
             removed_binds: Vec::new(),
             memory_placement_since: None,
+            adoptions: [].into(),
             rebuild: None,
             alert_failure: None,
             issuers: swarm_model::Issuers::default(),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use swarm_model::{
     DataOwner, FileKind, HostPort, Id, PortMode, PortSpec, Service, ServiceId, ServiceMode, ServiceSpec,
-    SpecError, Timestamp, UpdateState, UpdateStatus,
+    SpecError, SystemFields, Timestamp, UpdateState, UpdateStatus,
 };
 
 use super::ports::{assign_ports, check_backend_count};
@@ -146,7 +146,8 @@ impl Command for UpdateService {
         let ports = admission.check_and_assign_ports(&spec, service)?;
         let is_live_change = admission.store.changes_live(&service.spec, &spec);
         let replaces = replaces_tasks(service, &spec, &ports, is_live_change);
-        let reaches_nodes = replaces || changes_ports(&service.spec, &spec);
+        let ends_kept_tasks = service.spec.labels.kept_revision() > spec.labels.kept_revision();
+        let reaches_nodes = replaces || ends_kept_tasks || changes_ports(&service.spec, &spec);
         let is_metadata_only = !reaches_nodes && is_metadata_revision(service, &spec);
         let is_access_only = !reaches_nodes && is_access_revision(service, &spec);
         let revision = service.revision + u64::from(reaches_nodes || is_metadata_only || is_access_only);
@@ -476,9 +477,13 @@ fn dependency_cutoff(service: &Service, spec: &ServiceSpec, now: Timestamp) -> T
 /// Without a revision, `service rollback` would also undo the update before the change. The exceptions are a change
 /// during an update, which joins that update, and a job, which would run again.
 fn is_metadata_revision(service: &Service, spec: &ServiceSpec) -> bool {
+    let mut labels = spec.labels.clone();
+    labels.set_stopped_slots(service.spec.labels.stopped_slots());
+    labels.set_removed_slot(service.spec.labels.removed_slot());
     orchestrator::has_no_pending_update(service)
         && !spec.mode.is_job()
         && ServiceSpec {
+            labels,
             mode: service.spec.mode,
             stopped: service.spec.stopped,
             ..spelled_as(spec, &service.spec)

@@ -98,6 +98,7 @@ impl Command for DeployStack {
         admission.require_cluster()?;
         validate_stack_spec(&self.spec)?;
         admission.check_stack_version(&self.spec.name, self.version)?;
+        admission.check_no_adoption(&self.spec.name, self.client.tasks.replaces_docker)?;
         admission.check_no_mixed_data(&self.spec.services)?;
         let preview = preview::admit(admission, &mut self)?;
         let client_format = older_client::check(admission.store, &self)?;
@@ -137,6 +138,7 @@ impl Command for DeployStack {
         let files = trial.with_kept_files(files);
         let client_formats = trial.client_formats(&services, client_format);
         let mut project = trial.with_kept_paths(client.project, keep_removed);
+        trial.keep_data_nodes(&mut project, &services);
         project.deliveries = trial.record_uploads(project.deliveries);
         trial.check_knows_rollbacks(&volume_names, client.supported_format);
         let shared =
@@ -212,6 +214,20 @@ impl DeploymentBuilder<'_, '_> {
             project.paths = current.project.paths.clone().into_iter().chain(project.paths).collect();
         }
         project
+    }
+
+    /// Carries the preferred nodes of earlier deployments over.
+    fn keep_data_nodes(&self, project: &mut ProjectRecord, services: &BTreeMap<String, Arc<ServiceSpec>>) {
+        if let Some(current) = self.store.stack(&self.stack).and_then(|it| it.current_revision()) {
+            project.home_node = current.project.home_node;
+            let newer = std::mem::replace(&mut project.path_nodes, current.project.path_nodes.clone());
+            project.path_nodes.extend(newer);
+        }
+        let is_stored = self.store.state_format() >= swarm_model::Adoption::FORMAT;
+        project.home_node.take_if(|_| !is_stored);
+        project
+            .path_nodes
+            .retain(|name, it| is_stored && services.contains_key(name) && !it.nodes.is_empty());
     }
 
     fn remove_volumes(&mut self, undo: &UndoOptions) -> Result<(), ApiError> {

@@ -1,6 +1,6 @@
 //! Identifies "clean" slots: replicas that are in their desired state, so that reconciliation can skip them.
 
-use swarm_model::{DesiredState, Service, TaskState, UpdateState};
+use swarm_model::{DesiredState, Service, SystemFields, TaskState, UpdateState};
 
 use super::target_spec;
 use super::{DataLocation, NodeCondition, PrimaryState, TaskInput, reaper};
@@ -11,6 +11,7 @@ pub(crate) fn may_skip_clean_slots(service: &Service, removed: bool, slots: usiz
     let is_enough = |wanted| slots <= wanted as usize;
     !removed
         && !service.lifecycle().stops_tasks()
+        && service.spec.labels.stopped_slots().is_empty()
         && service.spec.mode.slot_count().is_none_or(is_enough)
         && (service.spec.mode.is_job() || has_no_pending_update(service))
 }

@@ -2,19 +2,24 @@
 //!
 //! An update makes no progress while the service is stopped.
 
-use swarm_model::{DesiredState, Lifecycle, RestartCondition};
+use swarm_model::{DesiredState, Lifecycle, RestartCondition, SystemFields};
 
 use super::plan_builder::PlanBuilder;
 use super::slot::{NewTaskParams, Slot};
 use super::slot_task::SlotTask;
 use super::target_spec::TargetSpec;
-use super::{StatusReason, reaper};
+use super::{ServiceInput, StatusReason, reaper};
 
-pub(super) fn stop(slot: &mut Slot<'_>, target: &TargetSpec<'_>, builder: &mut PlanBuilder<'_>) {
+pub(super) fn stop(
+    slot: &mut Slot<'_>,
+    target: &TargetSpec<'_>,
+    lifecycle: Lifecycle,
+    builder: &mut PlanBuilder<'_>,
+) {
     slot.stop_where(builder, |_| true);
     // Mark exited tasks as stopped too, so that they do not block a later start. A job keeps its results, and a
     // wake runs no completed task again. The end of a hold starts only the tasks that the hold stopped.
-    let (spec, lifecycle) = (&target.service.spec, target.service.lifecycle());
+    let spec = &target.service.spec;
     let has_exited = slot.tasks.last().is_some_and(|task| task.desired == DesiredState::Running);
     let has_completed = spec.task.restart.condition != RestartCondition::Any && slot.has_completed();
     let is_done = lifecycle != Lifecycle::Stopped && has_completed || lifecycle.awaits_data() && has_exited;
@@ -26,6 +31,19 @@ pub(super) fn stop(slot: &mut Slot<'_>, target: &TargetSpec<'_>, builder: &mut P
     reaper::prune_task_history(slot, target, builder);
     if lifecycle != Lifecycle::Asleep {
         builder.add_reason(StatusReason::Stopped { slot: slot.number, lifecycle });
+    }
+}
+
+/// Stops the slots that `docker stop` has named, and takes them out of `slots`.
+pub(super) fn stop_single_slots(
+    slots: &mut Vec<Slot<'_>>,
+    input: &ServiceInput<'_>,
+    builder: &mut PlanBuilder<'_>,
+) {
+    let numbers = input.service.spec.labels.stopped_slots();
+    for mut slot in slots.extract_if(.., |it| numbers.contains(&it.number)) {
+        let target = TargetSpec::new(input.service, &input.global_slots, std::iter::empty());
+        stop(&mut slot, &target, Lifecycle::Stopped, builder);
     }
 }
 

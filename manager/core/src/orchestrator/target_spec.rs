@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use swarm_model::{
     DesiredState, FailureAction, Placement, PortMode, RestartCondition, RestartPolicy, Service, ServiceSpec,
-    Task, TaskSpec, TaskState, UpdateOrder, UpdatePolicy, UpdateState, UpdateStatus,
+    SystemFields, Task, TaskSpec, TaskState, UpdateOrder, UpdatePolicy, UpdateState, UpdateStatus,
 };
 
 use super::GlobalSlots;
@@ -178,7 +178,17 @@ pub(crate) fn placement_rules(service: &Service, revision: u64) -> Option<&Place
 pub(crate) fn is_equivalent(service: &Service, revision: u64) -> bool {
     revision == service.revision
         || !service.spec.mode.is_job()
-            && service.revisions.get(&revision).is_some_and(|spec| produces_same_tasks(spec, &service.spec))
+            && service
+                .revisions
+                .get(&revision)
+                .is_some_and(|spec| produces_same_tasks(spec, &service.spec) || is_kept(service, revision))
+}
+
+/// Whether `up --no-recreate` has left the tasks of `revision` beside newer ones. A later change of the tasks ends that.
+fn is_kept(service: &Service, revision: u64) -> bool {
+    service.spec.labels.kept_revision().is_some_and(|last| {
+        revision <= last && has_same_tasks(service, last.saturating_add(1), service.revision)
+    })
 }
 
 /// Whether both revisions are stored and produce the same tasks.

@@ -72,6 +72,7 @@ impl ProblemSet {
         }
         lifecycle::interrupted_holds(view)
             .chain(super::restores::missing_keys(view))
+            .chain(super::adoptions::obstacles(view))
             .for_each(|problem| problems.push(problem));
         for problem in faults::fault_problems(view, node_overviews, now) {
             problems.push(problem);

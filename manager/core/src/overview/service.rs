@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_model::{
-    DesiredState, NodeId, PortMode, PortRange, PortSpec, Protocol, Resources, Service, StackState, Task,
-    TaskState, Timestamp, UpdateState, UpdateStatus, legacy_text,
+    DesiredState, NodeId, PortMode, PortRange, PortSpec, Protocol, Resources, Service, StackState,
+    SystemFields, Task, TaskState, Timestamp, UpdateState, UpdateStatus, legacy_text,
 };
 
 use super::outage;
@@ -86,6 +86,7 @@ impl ServiceDiagnosis {
                 && slot_tasks.iter().any(|task| task.desired <= DesiredState::Running);
             let is_surplus =
                 !is_kept && service.spec.mode.slot_count().is_some_and(|slots| first.slot > slots);
+            let is_stopped = is_stopped || service.spec.labels.stopped_slots().contains(&first.slot);
             let assessment = if is_surplus || is_stopped { None } else { assessor.assess_slot(&slot_tasks) };
             count_by_node(&mut tasks_by_node, &slot_tasks, assessment.as_ref());
             if let Some((state, finding)) = assessment {

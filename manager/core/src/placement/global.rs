@@ -1,6 +1,6 @@
 //! Determines which nodes run a task of a global service.
 
-use swarm_model::{Availability, Node, NodeState, Service};
+use swarm_model::{Availability, Node, NodeState, Service, SystemFields};
 
 use super::PlanState;
 use crate::observed::ObservedState;
@@ -34,7 +34,9 @@ impl PlanState {
 
     pub fn desired_slots(&self, service: &Service, store: &Store, observed: &ObservedState) -> u32 {
         let has_task = |slot: &u32| store.tasks_of_slot(service.id, *slot).any(|task| task.is_live());
-        service.spec.mode.slot_count().unwrap_or_else(|| {
+        let exists = |slot: &u32| store.tasks_of_slot(service.id, *slot).next().is_some();
+        let stopped = service.spec.labels.stopped_slots().into_iter().filter(exists).count() as u32;
+        service.spec.mode.slot_count().map(|it| it.saturating_sub(stopped)).unwrap_or_else(|| {
             let slots = self.global_slots(service, store, observed);
             let wanted =
                 slots.iter().filter(|(slot, place)| **place == GlobalSlot::Eligible || has_task(slot));

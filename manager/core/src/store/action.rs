@@ -506,6 +506,12 @@ pub(crate) enum Action {
     SetRebuild {
         rebuild: Option<Box<swarm_model::Rebuild>>,
     },
+    /// Fails unless the stored record has the `expected` token, which is 0 if there is no record.
+    SetAdoption {
+        stack: String,
+        expected: u64,
+        adoption: Option<Arc<swarm_model::Adoption>>,
+    },
 }
 
 impl Action {

@@ -348,6 +348,9 @@ impl Store {
             Action::RecordVerification { stack, has_passed } => {
                 self.record_verification(stamp, &stack, has_passed)
             }
+            Action::SetAdoption { stack, expected, adoption } => {
+                self.set_adoption(stamp, stack, expected, adoption)
+            }
             Action::SetRebuild { rebuild } => self
                 .update_cluster(stamp, |cluster| cluster.rebuild = rebuild)
                 .map(|it| StoreChange::Several(vec![it, StoreChange::Holds])),

@@ -174,6 +174,7 @@ enums! {
         #[since(15, "restored previews")] ExpirePreview { stack },
         #[since(15, "stack verify")] RecordVerification { stack, has_passed },
         #[since(15, "cluster rebuild")] SetRebuild { rebuild },
+        #[since(16, "swarmctl adopt")] SetAdoption { stack, expected, adoption },
         FinishTask { task, outcome },
         ForgetTask { task },
         #[since(3, "exec, attach and cp")] RecordTaskAccess { task, verb, command },
@@ -466,6 +467,7 @@ structs! {
         #[since(13, "cluster update --alert-webhook")] announced_problems,
         #[since(14, "the bind mounts of removed services")] removed_binds,
         #[since(15, "")] memory_placement_since,
+        #[since(16, "")] adoptions,
         #[since(15, "cluster rebuild")] rebuild,
         #[since(13, "cluster update --alert-webhook")] alert_failure,
         #[since(13, "--route")] issuers,
@@ -628,7 +630,15 @@ structs! {
         #[since(15, "")] client_formats,
         #[since(15, "")] project
     }
-    ProjectRecord { paths, files, is_from_ci, #[since(16, "")] deliveries }
+    ProjectRecord {
+        paths, files, is_from_ci, #[since(16, "")] deliveries, #[since(16, "")] home_node, #[since(16, "")] path_nodes
+    }
+    PathNodes { nodes }
+    Adoption { plan, phase, request, since, failure, obstacle, copies_back, stopped_services }
+    AdoptionPlan { engines, running, timeout }
+    AdoptedEngine { node, containers, services, volumes }
+    AdoptedContainer { name, restart_policy, max_retries, was_running, depth, is_awaited }
+    AdoptedService { name, was_running, data_node, anonymous_volumes }
     Delivery { before, after, rollback }
     FullUpload { newest_micros, bytes, digest }
     PathRecord { storage, real_path }
@@ -647,6 +657,10 @@ structs! {
 }
 enums! {
     StackState { Deploying, Done, Failed, RollingBack, RolledBack, Removing }
+    AdoptionPhase {
+        Copying, StoppingDocker, Deploying, AwaitingTasks, Adopted, CopyingBack, StoppingTasks, ResumingTasks,
+        StartingDocker, Cleaning, Returned
+    }
     PathStorage { Direct, Volume, Upload }
     RestoredPreview { Live, Expired }
     SuspensionCause { Restore, Import, MixedData, Expired, #[since(16, "--hold-jobs")] Rebuild }

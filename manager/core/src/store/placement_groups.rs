@@ -37,7 +37,12 @@ impl Store {
         });
         with_data.or_else(|| {
             let tasks = self.group_members(group).flat_map(|member| self.tasks_of_service(member.id));
-            let usable = tasks.filter(|task| task.node.is_some_and(|node| self.can_host_group(node, group)));
+            let mut with_paths = self.path_nodes(&self.group_members(group).next()?.spec);
+            with_paths.retain(|node| self.can_host_group(*node, group));
+            let is_usable = |node| {
+                with_paths.contains(&node) || with_paths.is_empty() && self.can_host_group(node, group)
+            };
+            let usable = tasks.filter(|task| task.node.is_some_and(is_usable));
             usable.max_by_key(|task| (task.is_live(), task.created_at, task.id))?.node
         })
     }

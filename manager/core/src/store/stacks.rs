@@ -18,6 +18,14 @@ pub(crate) fn files_of(revision: &StackRevision) -> impl Iterator<Item = &FileKe
 }
 
 impl Store {
+    pub fn adoptions(&self) -> impl Iterator<Item = (&String, &Arc<swarm_model::Adoption>)> {
+        self.cluster().into_iter().flat_map(|it| &it.adoptions)
+    }
+
+    pub fn adoption(&self, stack: &str) -> Option<&Arc<swarm_model::Adoption>> {
+        self.cluster()?.adoptions.get(stack)
+    }
+
     pub fn stack(&self, name: &str) -> Option<&Arc<Stack>> {
         self.tables.stacks.get(name)
     }

@@ -42,6 +42,7 @@ pub(crate) fn cluster() -> Cluster {
         announced_problems: [].into(),
         removed_binds: Vec::new(),
         memory_placement_since: None,
+        adoptions: [].into(),
         rebuild: None,
         alert_failure: None,
         issuers: swarm_model::Issuers::default(),

@@ -103,6 +103,10 @@ fn decode_heartbeat(heartbeat: Heartbeat) -> Result<AgentMessage, ConvertError> 
         Heartbeat { is_link_slow: true, .. } => AgentMessage::SlowLink,
         Heartbeat { tunnel_keys: Some(list), .. } => AgentMessage::TunnelKeys(tunnel_keys(list.keys)?),
         Heartbeat { encryption: Some(report), .. } => AgentMessage::Encryption(read(report)?),
+        Heartbeat { docker_volumes: Some(list), .. } => {
+            let valid = list.names.into_iter().filter(|it| swarm_model::check_volume_name(it).is_ok());
+            AgentMessage::DockerVolumes(valid.take(AgentMessage::MAX_VOLUMES).collect())
+        }
         Heartbeat { listening: Some(list), .. } => {
             AgentMessage::HostListeners(decode_programs(list.programs)?)
         }
@@ -130,6 +134,9 @@ impl From<&AgentMessage> for wire::AgentMessage {
             AgentMessage::HostListeners(programs) => build_heartbeat(|it| {
                 it.listening = Some(wire::ListeningPrograms { programs: programs.to_wire() })
             }),
+            AgentMessage::DockerVolumes(names) => {
+                build_heartbeat(|it| it.docker_volumes = Some(wire::DockerVolumes { names: names.clone() }))
+            }
             AgentMessage::Volumes(volumes) => {
                 build_heartbeat(|it| it.volumes = Some(encode_node_volumes(volumes)))
             }

@@ -18,6 +18,7 @@ impl Stack {
             record_container_name(&source.node, spec)
                 .map_err(|it| it.under_key(name).under_key("services"))?;
             if has_fixed_count(spec) {
+                spec.labels.set_has_containers(true);
                 apply_defaults(&source.node, spec);
                 accept_exits(&source.node, spec);
                 leave_restarts_to_client(spec);

@@ -87,7 +87,7 @@ async fn start_containers(
     let specs = names.iter().filter_map(|name| state.service(name)?.spec.clone());
     for spec in reruns::sort_by_dependencies(specs.collect()) {
         let service = services::get(client, &spec.name).await?;
-        if service.is_stopped() {
+        if service.is_stopped() || !swarm_client::container::stopped_slots(&service).is_empty() {
             let started =
                 swarm_client::control::start(client, &service, |it| it.depends_on.retain(is_awaited));
             services::print_warnings(started.await?);

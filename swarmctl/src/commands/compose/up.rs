@@ -38,6 +38,7 @@ pub async fn run(client: &Client, args: UpArgs) -> Result<ExitCode> {
             .chain(foreground.attach.iter().map(|name| ("--attach", name.clone())))
             .collect(),
         stop_timeout: args.stop,
+        adopted: None,
     };
     if args.is_scale {
         deploy.stack_args.project_files = ProjectFiles::from_environment().map_err(Failure::usage)?;

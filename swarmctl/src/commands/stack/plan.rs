@@ -32,6 +32,7 @@ pub async fn plan(
         let _ = client.images().remove(v1::RemoveImageRequest { name, force: false }).await;
     }
     let prepared = prepared?;
+    crate::deploy::events::print_plan(client, &prepared).await?;
     prepared.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     prepared.traefik_warning.iter().for_each(|warning| eprintln!("{warning}"));
     let PreparedDeployment { request, current, changes, volume_seeds, edits, notes, .. } = &prepared;

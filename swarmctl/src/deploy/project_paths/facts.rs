@@ -44,6 +44,8 @@ pub struct Facts {
     /// The paths whose volume already has a host path.
     pub mounted: BTreeMap<String, MountedPath>,
     pub replaced: Vec<v1::ReplacedMount>,
+    /// See [`crate::cli::DockerFacts::binds`].
+    pub docker_binds: BTreeMap<(String, String), swarm_model::VolumeHostPath>,
 }
 
 pub struct MountedPath {
@@ -89,6 +91,7 @@ impl Facts {
             is_ci_job,
             is_one_off: stack_args.up.run_target.is_some(),
             run_paths,
+            docker_binds: stack_args.up.adopted.as_ref().map(|it| it.binds.clone()).unwrap_or_default(),
             volumes,
             ..Self::default()
         };

@@ -72,6 +72,9 @@ impl<'a> PathPlan<'a> {
     }
 
     fn add_path(&mut self, source: &str, path: &ProjectPath, obstacle: Option<&String>) -> Result<()> {
+        if self.keep_docker_mount(source, path) {
+            return Ok(());
+        }
         let (name, facts) = (&path.dedicated_volume, self.collect_path_facts(source, path, obstacle));
         let is_deployed = facts.storage == CurrentStorage::HostPath { is_on_this_node: true };
         let mut direct = DirectPath::new(&self.facts.outline, source, name, is_deployed);
@@ -125,6 +128,22 @@ impl<'a> PathPlan<'a> {
             _ => {}
         }
         Ok(())
+    }
+
+    /// An adopted service mounts the same path as Docker's container. A read-only path here follows the usual rules.
+    fn keep_docker_mount(&mut self, source: &str, path: &ProjectPath) -> bool {
+        let Some(host) = path.mounts.iter().find_map(|it| self.facts.docker_binds.get(it)) else {
+            return false;
+        };
+        let is_here =
+            host.path == source && self.facts.node.as_ref().is_some_and(|it| it.id == host.node.to_string());
+        if is_here && !path.is_written {
+            return false;
+        }
+        self.host_paths
+            .insert(path.dedicated_volume.clone(), LocalPathKind::HostBacked { is_file: host.is_file });
+        self.directories.insert(path.dedicated_volume.clone(), host.clone());
+        true
     }
 
     fn mount_directly(&mut self, source: &str, path: &ProjectPath, node: &v1::Node) -> Result<()> {

@@ -72,6 +72,7 @@ commands! {
     EndRestore => Exempt("needs backups; tests/it/leader_restores.rs generates restores with their faults"),
     RecordRestore => Exempt("needs backups; tests/it/leader_restores.rs generates restores with their faults"),
     ContinueRebuild => Exempt("needs a state without its nodes; the tests of admission/rebuild.rs generate those"),
+    ChangeAdoption => Exempt("needs Docker; tests/it/adoptions.rs generates adoptions with their faults"),
     CheckImageName => Exempt("changes nothing"),
     CheckBackupAccess => Exempt("changes nothing"),
     CheckScope => Exempt("changes nothing"),

@@ -198,6 +198,8 @@ impl<'a> Draw<'a> {
             recreate,
             renew_anonymous_volumes,
             no_recreate: self.rarely().is_some(),
+            allows_second_writer: false,
+            replaces_docker: false,
             no_start: self.rarely().is_some(),
             exited: self.pick([ExitedPolicy::Keep, ExitedPolicy::Rerun, ExitedPolicy::Start]),
             other_count_defaults: spec

@@ -1,6 +1,7 @@
 //! Scenarios that script the simulated cluster, and the test that a seed determines its run.
 
 mod access_sessions;
+mod adoptions;
 mod autoscaling;
 mod backups;
 mod canaries;

@@ -175,3 +175,25 @@ fn a_small_stack_can_grow_to_the_service_limit_on_its_network() {
     // Each service has a virtual IP, and two tasks during an update.
     assert!(world.query(ListNetworks).unwrap()[0].network.address_capacity() >= 3 * 500);
 }
+
+#[test]
+fn new_data_goes_to_the_node_with_its_paths_or_else_to_the_home_node() {
+    for seed in 0..6 {
+        let mut world = TestWorld::with_agents(seed, 1, 3);
+        let [home, with_path, stated] = [0, 1, 2].map(|it| world.agents[(seed as usize + it) % 3].node);
+        let mut services = databases(3);
+        // This service may be placed first, and then decides the node of the volume.
+        services.push(with_volumes("backup", 1, &["db1"]));
+        constrain(&mut services[2], &format!("node.id=={stated}"));
+        let mut request = deploy_request(&shop(&services));
+        request.client.project.home_node = Some(home);
+        request.client.project.path_nodes =
+            ["db1", "db2"].map(|it| (it.to_owned(), swarm_model::PathNodes { nodes: [with_path].into() })).into();
+        world.command(request).unwrap();
+        services.push(with_volumes("later", 1, &["later"]));
+        deploy_and_wait(&mut world, &shop(&services));
+        for (name, node) in [("db0", home), ("db1", with_path), ("backup", with_path), ("db2", stated), ("later", home)] {
+            assert_eq!(world.hosts(name), [node].into(), "{name}, seed {seed}");
+        }
+    }
+}

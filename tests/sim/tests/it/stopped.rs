@@ -110,3 +110,22 @@ fn an_update_of_a_stopped_service_is_monitored_when_it_starts() {
         assert_eq!(old, 3, "no task of the old revision was started");
     }
 }
+
+#[test]
+fn a_single_slot_stays_stopped_through_an_update_and_is_no_problem() {
+    use swarm_model::SystemFields;
+    let mut world = TestWorld::with_agents(3, 1, 3);
+    let mut spec = specs::service("web", 3);
+    world.run_service(&spec, 3);
+    for (stopped, version, running) in [(vec![1], 0, vec![2, 3]), (vec![1, 3], 1, vec![2]), (vec![], 1, vec![1, 2, 3])] {
+        spec.labels.set_stopped_slots(stopped.into_iter().collect());
+        spec.task.force_update = version;
+        world.update(spec.clone().into());
+        world.run_for(PAST_ALL_DEADLINES);
+        let mut slots = Vec::from_iter(world.running("web").iter().map(|it| (it.task.slot, it.task.revision)));
+        slots.sort_unstable();
+        assert_eq!(slots, Vec::from_iter(running.into_iter().map(|it| (it, version + 1))));
+        let overview = overview(&mut world);
+        assert!(overview.problems.is_empty() && overview.activities.is_empty(), "{overview:?}");
+    }
+}

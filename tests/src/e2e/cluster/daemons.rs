@@ -51,6 +51,11 @@ impl Cluster {
             .arg(self.socket(number))
             .args(["--hostname", &format!("node-{number}")])
             .args(["--cgroup-parent", &self.cgroup_parent(number)])
+            .args(
+                self.options
+                    .has_docker
+                    .then(|| format!("--docker-engine={}", self.engine_socket(number).display())),
+            )
             .args(&self.options.daemon_flags)
             .args(
                 self.options

@@ -68,12 +68,17 @@ fn an_interrupted_build_move_or_drain_can_be_repeated_within_a_minute() {
 #[test]
 fn provisioning_continues_after_its_laptop_was_suspended_in_any_ssh_session() {
     let servers = Servers::start(2).with_launcher();
-    let sessions = || std::fs::read_to_string(servers.path("commands")).unwrap_or_default().matches("-oControlMaster=no").count();
+    let sessions = || {
+        std::fs::read_to_string(servers.path("commands"))
+            .unwrap_or_default()
+            .matches("-oControlMaster=no")
+            .count()
+    };
     let mut suspended = Vec::new();
     for (command, version) in [("cluster create s1", 1), ("node add s2", 1), ("cluster upgrade s1 s2", 2)] {
         let command = format!("{command} --accept-new-host-keys '{}'", servers.package(version));
         for count in 1.. {
-assert!(count < 50, "{command} never ends");
+            assert!(count < 50, "{command} never ends");
             let limit = sessions() + count;
             let mut child = KillOnDrop(servers.laptop.command(&command).spawn().unwrap());
             let exit = eventually("the command starts a session or ends", || {
@@ -99,7 +104,9 @@ fn a_stalled_upload_of_a_package_releases_the_host() {
     let mut upload = Command::new("ssh");
     upload.arg("-F").arg(servers.path("config")).args(["s1", "sh", script, "stage", "tar", "0"]);
     let _upload = KillOnDrop(upload.stdin(Stdio::piped()).spawn().unwrap());
-    eventually("the upload has the lock", || ensure(servers.local_path(1, "lib/swarm-staging").exists(), "no directory"));
+    eventually("the upload has the lock", || {
+        ensure(servers.local_path(1, "lib/swarm-staging").exists(), "no directory")
+    });
     servers.laptop.ok(&format!("cluster create s1 '{}'", servers.package(1)));
 }
 

@@ -24,11 +24,15 @@ pub async fn report(data_path: Arc<DataPath>) {
         }
     };
     let mut ticks = tokio::time::interval(PORT_SCAN_INTERVAL);
+    let reports = &data_path.node.managers.reports;
+    let mut requests = reports.requested_port_scans.subscribe();
     loop {
         tokio::select! {
             () = data_path.node.stopping.cancelled() => return,
             _ = ticks.tick() => {}
+            _ = requests.changed() => {}
         }
+        let request = *requests.borrow_and_update();
         let network = data_path.network_if_open();
         let scan = tokio::task::spawn_blocking(move || {
             let host_ips = network.map(|network| network.host_ips()).unwrap_or_default();
@@ -37,9 +41,10 @@ pub async fn report(data_path: Arc<DataPath>) {
         let Ok((found, back)) = scan.await else { return };
         programs = back;
         match found {
-            Ok(found) => data_path.node.managers.reports.host_listeners.set(to_port_report(found)),
+            Ok(found) => reports.host_listeners.set(to_port_report(found)),
             Err(error) => tracing::debug!(error = chain(&error), "cannot list the host's listening ports"),
         }
+        reports.finished_port_scans.send_replace(request);
     }
 }
 

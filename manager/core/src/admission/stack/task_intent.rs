@@ -10,6 +10,8 @@ pub struct TaskIntent {
     pub renew_anonymous_volumes: BTreeSet<String>,
     pub no_recreate: bool,
     pub no_start: bool,
+    pub allows_second_writer: bool,
+    pub replaces_docker: bool,
     pub exited: ExitedPolicy,
     pub other_count_defaults: BTreeMap<String, CountDefaults>,
 }

@@ -13,35 +13,28 @@ mod files;
 mod recreation;
 mod renewal;
 mod routes;
+mod services;
+mod volumes;
 mod warm_copies;
 
 use std::collections::BTreeMap;
-use std::mem::discriminant;
 use std::sync::Arc;
 
-use swarm_model::{
-    FileKey, NetworkSpec, PortSpec, Scope, SecondTry, Service, ServiceSpec, Stack, StackRevision, StackState,
-    StackStatus, SystemFields, UpdateState, VolumeSpec,
-};
+use swarm_model::{NetworkSpec, SecondTry, Stack, StackRevision, StackState, StackStatus, UpdateState};
 
-use super::{TaskIntent, service_diff};
+use super::TaskIntent;
 use crate::admission::network::CreateNetwork;
-use crate::admission::service::{CreateService, UpdateService, is_paused};
 use crate::admission::sidecars::check_has_no_sidecars;
-use crate::admission::volume::CreateVolume;
 use crate::admission::{
     Admission, AdmissionDecision, AdmittedCommand, Claims, Command, CommandSubject, StorageInUse, canary,
     conflict_error, data_rule, route_access,
 };
-use crate::orchestrator::{TaskRun, rollback_repeats_work};
 use crate::store::{Action, StackDeployment, Store, stack_of};
 use crate::views::{ApiError, ChangeAction, ResourceKind, StackChange};
 pub(super) use exited::has_failed_permanently;
 
 /// The maximum encoded size of a deployment's actions, which must fit into one Raft log entry.
 const MAX_DEPLOYMENT_BYTES: u64 = 16 << 20;
-/// The maximum number of passes to find an order in which the services can be changed.
-const MAX_ORDERING_PASSES: u32 = 4;
 
 pub(super) struct DeploymentBuilder<'a, 'b> {
     pub stack: String,
@@ -282,7 +275,7 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
             caller,
             node_state,
             is_outdated,
-            programs_on_port,
+            programs_on_port: if self.intent.replaces_docker { &|_| Vec::new() } else { programs_on_port },
             has_started: self.admission.has_started,
             task_status: self.admission.task_status,
             try_placement: self.admission.try_placement,
@@ -327,35 +320,6 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
         Err(ApiError::AlreadyExists { object: format!("the {kind} name {name}"), holder, advice })
     }
 
-    /// Removes the services that are missing from `wanted`, and those that must be recreated for a new mode.
-    pub fn remove_services(
-        &mut self,
-        wanted: &[ServiceSpec],
-        stays: impl Fn(&str) -> bool,
-    ) -> Result<(), ApiError> {
-        let wanted: BTreeMap<&str, &ServiceSpec> = wanted.iter().map(|it| (it.name.as_str(), it)).collect();
-        let must_remove = |service: &&Arc<Service>| match wanted.get(service.spec.name.as_str()) {
-            Some(spec) => discriminant(&spec.mode) != discriminant(&service.spec.mode),
-            None => !stays(&service.spec.name),
-        };
-        let ours = self.store.services().filter(|service| self.belongs_to_stack(&service.spec.labels));
-        let gone: Vec<Arc<Service>> = ours.filter(must_remove).cloned().collect();
-        for service in gone {
-            self.remove_service(&service)?;
-            let (name, tasks) = (service.spec.name.clone(), service.replicas());
-            if !wanted.contains_key(name.as_str()) {
-                let change = StackChange::new(ChangeAction::Remove, ResourceKind::Service, name);
-                self.changes.push(StackChange { tasks, ..change });
-            }
-        }
-        Ok(())
-    }
-
-    fn remove_service(&mut self, service: &Service) -> Result<(), ApiError> {
-        self.claims.services.push(service.id);
-        self.add_action(Action::RemoveService { service: service.id }, &CommandSubject::Nothing)
-    }
-
     /// Creates missing networks. Networks are immutable, and the leader removes unwanted ones once they are unused.
     pub fn deploy_networks(
         &mut self,
@@ -388,215 +352,5 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
             self.changes.push(StackChange::new(ChangeAction::Remove, ResourceKind::Network, name.clone()));
         }
         Ok(networks)
-    }
-
-    /// Creates missing volumes. A deployment never removes data.
-    pub fn deploy_volumes(
-        &mut self,
-        wanted: Vec<VolumeSpec>,
-    ) -> Result<BTreeMap<String, VolumeSpec>, ApiError> {
-        let mut volumes = BTreeMap::new();
-        for mut spec in wanted {
-            self.add_stack_label(&mut spec.labels);
-            let directory = spec.host_path.take();
-            let VolumeSpec { name, labels, scope, warm_copies, max_lag, host_path: _ } = spec.clone();
-            let warm_copies = if max_lag.is_some() { 0 } else { warm_copies };
-            let existing = self.store.volume(&name).filter(|existing| !existing.removed).cloned();
-            if let Some(existing) = existing {
-                if Scope::owner(&existing.labels).is_some_and(|owner| owner != self.stack) {
-                    self.check_owner(ResourceKind::Volume, &name, &existing.labels)?;
-                } else if stack_of(&existing.labels).is_none() && !self.has_volume(&name) {
-                    self.warnings.push(format!(
-                        "using existing volume {name}, which belongs to no stack and will be kept \
-                         when this stack is removed"
-                    ));
-                }
-                if existing.scope != scope {
-                    return Err(ApiError::FailedPrecondition(format!(
-                        "volume {name} already exists with a different scope (one volume for the \
-                         cluster, or one per node), which cannot be changed; choose another name"
-                    )));
-                }
-            } else if directory.is_none() && labels.host_path_kind().is_some() {
-                return Err(ApiError::FailedPrecondition(format!(
-                    "volume {name} was backed by a host path and has been removed, so it would be empty; \
-                     deploy that revision's Compose file with swarmctl up instead"
-                )));
-            } else {
-                let driver_options = BTreeMap::new();
-                self.admit(CreateVolume { name: name.clone(), labels, scope, warm_copies, driver_options })
-                    .map_err(|error| error.for_object(ResourceKind::Volume, &name))?;
-                self.changes.push(StackChange::new(ChangeAction::Create, ResourceKind::Volume, name.clone()));
-            }
-            if let Some(directory) = directory {
-                self.set_host_path(&name, directory)
-                    .map_err(|error| error.for_object(ResourceKind::Volume, &name))?;
-            }
-            volumes.insert(name, spec);
-        }
-        Ok(volumes)
-    }
-
-    /// Backs a volume with a host path, unless that would hide data that a node stores for the volume.
-    fn set_host_path(&mut self, name: &str, host_path: swarm_model::VolumeHostPath) -> Result<(), ApiError> {
-        let Some(volume) = self.store.volume(name) else { return Ok(()) };
-        match volume.current_host_path() {
-            Some(current) if *current == host_path => return Ok(()),
-            Some(_) => self.changes.push(StackChange::new(
-                ChangeAction::Update,
-                ResourceKind::Volume,
-                name.to_owned(),
-            )),
-            None if volume.nodes.is_empty() => {}
-            None => {
-                self.warnings.push(format!(
-                    "volume {name} already has data on a node, so services use that data instead of {}; \
-                     see: swarmctl volume convert --help",
-                    host_path.path
-                ));
-                return Ok(());
-            }
-        }
-        self.admit(crate::admission::volume_directory::SetVolumeHostPath {
-            volume: name.to_owned(),
-            host_path,
-            dry_run: false,
-        })
-        .map(drop)
-    }
-
-    /// Removes the fallback files that no service needs. They may be as confidential as the stack's secrets.
-    pub fn remove_fallback_files(&mut self) -> Result<(), ApiError> {
-        let volumes = self.store.volumes().filter(|it| it.fallback_files.is_some() && !it.removed);
-        let own = volumes.filter(|it| self.belongs_to_stack(&it.labels)).map(|it| it.name.clone());
-        let unused: Vec<String> =
-            own.filter(|name| self.store.services_mounting(name).next().is_none()).collect();
-        unused.into_iter().try_for_each(|volume| {
-            self.add_action(
-                Action::SetFallbackFiles { volume, files: BTreeMap::new(), is_pinned: false },
-                &CommandSubject::Nothing,
-            )
-        })
-    }
-
-    fn has_volume(&self, name: &str) -> bool {
-        let current = self.store.stack(&self.stack).and_then(|stack| stack.current_revision());
-        current.is_some_and(|revision| revision.volumes.contains_key(name))
-    }
-
-    /// Deploys the services, and updates other services that use a changed secret or config of the stack. Returns the
-    /// services that belong to the stack afterwards.
-    pub fn deploy_services(
-        &mut self,
-        wanted: Vec<ServiceSpec>,
-        files: &[FileKey],
-    ) -> Result<BTreeMap<String, Arc<ServiceSpec>>, ApiError> {
-        let mut services = BTreeMap::new();
-        for spec in wanted {
-            let name = spec.name.clone();
-            let spec = self
-                .choose_spec(spec, files)
-                .map_err(|error| error.for_object(ResourceKind::Service, &name))?;
-            services.insert(name, spec);
-        }
-        self.leave_stopped(&mut services);
-        self.rerun_completed(&mut services)?;
-        self.store.reserve_addresses(services.values());
-        for (name, spec) in self.other_file_users(&services, files) {
-            self.deploy_service(&spec).map_err(|error| error.for_object(ResourceKind::Service, &name))?;
-        }
-        self.release_ports(&services);
-        self.deploy_in_passes(services.values().collect())?;
-        let kept = self.store.services().filter(|service| self.belongs_to_stack(&service.spec.labels));
-        let kept: Vec<_> = kept.map(|it| (it.spec.name.clone(), Arc::clone(&it.spec))).collect();
-        services.extend(kept);
-        Ok(services)
-    }
-
-    /// Returns the spec as it would be stored.
-    fn prepare_spec(
-        &mut self,
-        mut spec: ServiceSpec,
-        files: &[FileKey],
-    ) -> Result<Arc<ServiceSpec>, ApiError> {
-        self.add_stack_label(&mut spec.labels);
-        if let Some(current) = self.store.service_by_name(&spec.name) {
-            self.check_owner(ResourceKind::Service, &spec.name, &current.spec.labels)?;
-            // The counter of an earlier forced update is kept, because resetting it would replace the tasks.
-            spec.task.force_update = spec.task.force_update.max(current.spec.task.force_update);
-            // Keep the replica count that the autoscaler chose, instead of the count in the Compose file.
-            spec.set_autoscaled_replicas(current.replicas());
-        }
-        for usage in spec.task.container.files.iter_mut().filter(|usage| usage.file.version == 0) {
-            let existing = files.iter().find(|it| (it.kind, &it.name) == (usage.file.kind, &usage.file.name));
-            usage.file.version = existing.map_or(0, |existing| self.file_version_for(&spec.name, existing));
-        }
-        self.with_admission(|admission| admission.check_scope(|check| check.check_template_inputs(&spec)))?;
-        let mut spec = Arc::new(spec);
-        self.with_admission(|admission| admission.pin_file_versions(&mut spec))?;
-        self.with_admission(|admission| admission.choose_docker_api(&mut spec));
-        Ok(self.keep_earlier_translation(spec))
-    }
-
-    /// Releases dropped ports first, so that a port can move between services regardless of their order.
-    fn release_ports(&mut self, services: &BTreeMap<String, Arc<ServiceSpec>>) {
-        for spec in services.values() {
-            if let Some(current) = self.store.service_by_name(&spec.name).cloned()
-                && current.spec.ports != spec.ports
-            {
-                let automatic = |port: &&PortSpec| {
-                    port.published_range.is_some()
-                        || port
-                            .published
-                            .is_some_and(|published| PortSpec::AUTOMATIC_RANGE.contains(&published))
-                };
-                let kept = spec.ports.iter().chain(current.ports.iter().filter(automatic));
-                self.store.release_ports(current.id, &kept.cloned().collect::<Vec<_>>());
-            }
-        }
-    }
-
-    /// Deploys the services in several passes, because a rejected service may be accepted after another has changed.
-    fn deploy_in_passes(&mut self, mut remaining: Vec<&Arc<ServiceSpec>>) -> Result<(), ApiError> {
-        for round in 1.. {
-            let (mut rejected, mut first) = (Vec::new(), None);
-            for spec in &remaining {
-                if let Err(error) = self.deploy_service(spec) {
-                    rejected.push(*spec);
-                    first.get_or_insert(error.for_object(ResourceKind::Service, &spec.name));
-                }
-            }
-            match first {
-                None => break,
-                Some(error) if rejected.len() == remaining.len() || round == MAX_ORDERING_PASSES => {
-                    return Err(error);
-                }
-                Some(_) => remaining = rejected,
-            }
-        }
-        Ok(())
-    }
-
-    /// Deploying the same spec again resumes a paused update.
-    fn needs_update(&self, current: &Service, spec: &ServiceSpec) -> bool {
-        let runs = || self.store.tasks_of_service(current.id).map(|task| TaskRun::from_task(task));
-        *current.spec != *spec
-            || current.update.as_ref().is_some_and(is_paused)
-                && !(self.is_rollback && rollback_repeats_work(current, runs()))
-    }
-
-    fn deploy_service(&mut self, spec: &Arc<ServiceSpec>) -> Result<(), ApiError> {
-        let Some(current) = self.store.service_by_name(&spec.name).cloned() else {
-            self.admit(CreateService { spec: Arc::clone(spec), request_id: None })?;
-            self.changes.push(service_diff::describe_creation(spec, &self.store));
-            return Ok(());
-        };
-        if !self.needs_update(&current, spec) {
-            return Ok(());
-        }
-        let (service, version) = (current.id.to_string(), current.version);
-        self.admit(UpdateService { service, version, spec: Arc::clone(spec), all_at_once: false })?;
-        self.changes.push(service_diff::describe_update(&current, spec, &self.store));
-        Ok(())
     }
 }

@@ -156,6 +156,8 @@ impl Planner {
         mut request: PlacementRequest<'_>,
         draft: &mut PlanDraft<'_>,
     ) -> PlacementPlan {
+        request.required_node =
+            request.required_node.or_else(|| draft.node_with_paths(spec, &request, &self.state));
         if home == VolumeLocation::Undecided && request.required_node.is_none() {
             request.required_node = draft.preferred_data_node(spec, &request, &self.state);
         }

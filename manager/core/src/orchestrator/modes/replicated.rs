@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use swarm_model::NodeId;
+use swarm_model::{NodeId, SystemFields};
 
 use super::UsedSlotNumbers;
 use crate::orchestrator::input::ServiceInput;
@@ -61,6 +61,9 @@ pub(super) fn surplus_slots(
         let old: BTreeSet<u32> = slots.iter().filter(is_old).map(|slot| slot.number).collect();
         ranks.sort_by_key(|rank| (rank.placed, !old.contains(&rank.slot.0)));
     }
+    let stopped = service.spec.labels.stopped_slots();
+    let removed = service.spec.labels.removed_slot();
+    ranks.sort_by_key(|rank| (Some(rank.slot.0.into()) != removed, !stopped.contains(&rank.slot.0)));
     ranks.iter().take(surplus).map(|rank| rank.slot.0).collect()
 }
 

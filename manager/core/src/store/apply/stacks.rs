@@ -22,6 +22,20 @@ impl Store {
         done
     }
 
+    pub(super) fn set_adoption(
+        &mut self,
+        stamp: EntryStamp,
+        stack: String,
+        expected: u64,
+        adoption: Option<Arc<swarm_model::Adoption>>,
+    ) -> Result {
+        check_version(expected, self.adoption(&stack).map_or(0, |it| it.token()))?;
+        self.update_cluster(stamp, |cluster| {
+            cluster.adoptions.remove(&stack);
+            cluster.adoptions.extend(adoption.map(|it| (stack, it)));
+        })
+    }
+
     fn apply_deployment_actions(&mut self, stamp: EntryStamp, deployment: StackDeployment) -> Result {
         let StackDeployment { stack: name, base, revision, status, parts, preview } = deployment;
         let current = self.stack(&name).map_or(0, |stack| stack.version);

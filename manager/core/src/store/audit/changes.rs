@@ -103,6 +103,11 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
                 [store.trash_retention(), *retention].map(|it| format!("{}s", it.as_secs()));
             cluster(Detail::Options(vec![FieldChange::new("trash-retention", before, after)]))
         }
+        Action::SetAdoption { stack, adoption, .. } => {
+            let [before, after] = [store.adoption(stack), adoption.as_ref()]
+                .map(|it| it.map_or("", |it| it.phase.description()));
+            cluster(Detail::Options(vec![FieldChange::new(&format!("adoption of {stack}"), before, after)]))
+        }
         Action::SetRebuild { rebuild: None } => cluster(Detail::Options(vec![FieldChange::new(
             "rebuild",
             "unconfirmed".to_owned(),

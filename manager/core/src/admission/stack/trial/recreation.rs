@@ -41,10 +41,14 @@ impl DeploymentBuilder<'_, '_> {
     /// Returns the spec to store for `wanted`. It differs where that lets the service keep its tasks.
     pub(super) fn choose_spec(
         &mut self,
-        wanted: ServiceSpec,
+        mut wanted: ServiceSpec,
         files: &[FileKey],
     ) -> Result<Arc<ServiceSpec>, ApiError> {
         let Some(current) = self.own_service(&wanted.name) else { return self.prepare_spec(wanted, files) };
+        // Scripts may rely on the container names of a service that an earlier release has created.
+        wanted
+            .labels
+            .set_has_containers(wanted.labels.has_containers() && current.spec.labels.has_containers());
         let scaled = self.with_deployed_defaults(&wanted, &current);
         let mut spec = self.prepare_spec(wanted, files)?;
         if let Some(scaled) = scaled.filter(|_| spec != current.spec) {
@@ -86,14 +90,19 @@ impl DeploymentBuilder<'_, '_> {
             > 0
     }
 
-    /// In Compose, added replicas have the new definition, and scripts use that to deploy it. Here, all replicas of a service
-    /// have the same one, so such a request fails.
+    /// In Compose, added replicas have the new definition, and scripts use that to deploy it. Outside exact mode, all replicas
+    /// of a service have the same one, so such a request fails.
     fn keep_definition(&self, current: &Service, wanted: &ServiceSpec) -> Result<Arc<ServiceSpec>, ApiError> {
         let ServiceSpec { mode, stopped, .. } = *wanted;
         if !mode.is_job()
             && mode.slot_count() > current.spec.mode.slot_count()
             && self.needs_new_tasks(current, &ServiceSpec { stopped: current.spec.stopped, ..wanted.clone() })
         {
+            if wanted.labels.has_containers() && self.is_up(current) {
+                let mut mixed = wanted.clone();
+                mixed.labels.set_kept_revision(Some(current.revision));
+                return Ok(Arc::new(mixed));
+            }
             return Err(ApiError::FailedPrecondition(format!(
                 "cannot add replicas to {} with --no-recreate, because its definition has changed; without that option, the \
                  replicas are replaced one at a time",
@@ -102,6 +111,8 @@ impl DeploymentBuilder<'_, '_> {
         }
         let mut kept =
             ServiceSpec { mode, stopped, depends_on: wanted.depends_on.clone(), ..(*current.spec).clone() };
+        kept.labels.set_stopped_slots(BTreeSet::new());
+        kept.labels.set_removed_slot(None);
         if super::exited::has_failed_permanently(current, &self.store) {
             kept.task.force_update = wanted.task.force_update;
         }

@@ -1,0 +1,92 @@
+//! Finds out whether host paths exist, and which containers of other engines write to them. It changes nothing.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fs, io};
+
+use serde_json::Value;
+use swarm_errors::if_found;
+use swarm_proto::v1::HostSurvey;
+use swarm_proto::v1::host_survey::Writer;
+
+use super::{DockerEngine, blocking, items, project_of, text};
+
+/// Podman serves Docker's API here, if its socket is enabled.
+const PODMAN_SOCKET: &str = "/run/podman/podman.sock";
+/// Shorter than the leader's wait, so that a hung engine does not hide the paths.
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(4);
+
+impl DockerEngine {
+    pub async fn survey(&self, project: &str, paths: Vec<String>) -> io::Result<HostSurvey> {
+        let has_data = |path: &String| fs::read_dir(path).map_or(true, |mut it| it.next().is_some());
+        let existing = paths.into_iter().filter(|it| Path::new(it).exists());
+        let paths = blocking(move || Ok(existing.map(|it| (it.clone(), has_data(&it))).collect())).await?;
+        let mut survey = HostSurvey { paths, ..HostSurvey::default() };
+        let podman = self.socket.is_none().then(|| Self::new(Some(PODMAN_SOCKET.into())));
+        let read = async {
+            survey.volumes = self.volumes_with_data().await?;
+            for engine in [self].into_iter().chain(&podman) {
+                match engine.find_writers(project, &mut survey).await {
+                    Err(error) if error.kind() != io::ErrorKind::NotConnected => return Err(error),
+                    Ok(()) | Err(_) => {}
+                }
+            }
+            Ok(())
+        };
+        if let Err(error) =
+            tokio::time::timeout(ENGINE_TIMEOUT, read).await.unwrap_or(Err(io::ErrorKind::TimedOut.into()))
+        {
+            survey.error = error.to_string();
+        }
+        Ok(survey)
+    }
+
+    async fn find_writers(&self, project: &str, survey: &mut HostSurvey) -> io::Result<()> {
+        let containers = self.get("/containers/json?all=1").await?;
+        survey.has_project |= items(&containers).iter().any(|it| project_of(&it["Labels"]) == project);
+        let (volumes, paths) = (self.get("/volumes").await?, Vec::from_iter(survey.paths.keys().cloned()));
+        for mut writer in blocking(move || Ok(overlapping_mounts(&containers, &volumes, &paths))).await? {
+            let Some(details) = if_found(self.container(&writer.container).await)? else { continue };
+            // The list shows an ID if the image's tag has moved.
+            text(&details["Config"]["Image"]).clone_into(&mut writer.image);
+            text(&details["Name"]).trim_start_matches('/').clone_into(&mut writer.container);
+            writer.is_running = details["State"]["Running"] == true;
+            if writer.is_running || details["HostConfig"]["RestartPolicy"]["Name"] == "always" {
+                survey.writers.push(writer);
+            }
+        }
+        Ok(())
+    }
+}
+
+fn overlapping_mounts(containers: &Value, volumes: &Value, paths: &[String]) -> Vec<Writer> {
+    let real = |path: &str| fs::canonicalize(path).ok();
+    let paths: Vec<(&String, PathBuf)> = paths.iter().filter_map(|it| Some((it, real(it)?))).collect();
+    let source_of =
+        |it: &'_ Value| it["Options"]["device"].as_str().unwrap_or(text(&it["Mountpoint"])).to_owned();
+    let sources: BTreeMap<_, _> =
+        items(&volumes["Volumes"]).iter().map(|it| (text(&it["Name"]), source_of(it))).collect();
+    let mut writers = Vec::new();
+    for container in items(containers).iter().filter(|_| !paths.is_empty()) {
+        let (labels, project) = (&container["Labels"], project_of(&container["Labels"]));
+        let of_compose = format!("{project}_{}", text(&labels["com.docker.compose.service"]));
+        for mount in items(&container["Mounts"]).iter().filter(|it| it["RW"] == true) {
+            let source =
+                real(sources.get(text(&mount["Name"])).map_or(text(&mount["Source"]), String::as_str));
+            let Some(source) = source.filter(|it| it.parent().is_some()) else { continue };
+            let overlapping =
+                paths.iter().filter(|(_, it)| it.starts_with(&source) || source.starts_with(it));
+            writers.extend(overlapping.map(|(path, real)| Writer {
+                path: (*path).clone(),
+                is_same_path: *real == source,
+                container: text(&container["Id"]).to_owned(),
+                project: project.to_owned(),
+                service: labels["com.docker.swarm.service.name"].as_str().unwrap_or(&of_compose).to_owned(),
+                target: text(&mount["Destination"]).to_owned(),
+                ..Writer::default()
+            }));
+        }
+    }
+    writers
+}

@@ -1,0 +1,156 @@
+//! The record of a project's move from Docker into the cluster, and back. See ADR 55.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{NodeId, Timestamp};
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Adoption {
+    pub plan: AdoptionPlan,
+    pub phase: AdoptionPhase,
+    /// Identifies the operator's last request. Work for an earlier request has no effect.
+    pub request: u64,
+    pub since: Timestamp,
+    /// Why the request is being reversed, or was reversed. Empty if nothing has failed.
+    pub failure: String,
+    /// Why the last attempt of a phase that cannot be reversed has failed.
+    pub obstacle: String,
+    /// Whether the cluster's data replaces Docker's on the way back.
+    pub copies_back: bool,
+    /// The services that ran when the way back stopped them.
+    pub stopped_services: Vec<String>,
+}
+
+impl Adoption {
+    pub const FORMAT: u32 = 16;
+
+    /// Changes with the request and the phase, so that only one of two concurrent changes is applied.
+    pub fn token(&self) -> u64 {
+        self.request.wrapping_add(self.phase as u64)
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AdoptionPlan {
+    pub engines: Vec<AdoptedEngine>,
+    /// The services that ran in Docker, and so must run in the cluster.
+    pub running: BTreeSet<String>,
+    /// How long those services may take to become ready.
+    pub timeout: Duration,
+}
+
+impl AdoptionPlan {
+    pub fn volumes(&self) -> impl Iterator<Item = (NodeId, &String)> {
+        self.engines.iter().flat_map(|it| it.volumes.keys().map(|name| (it.node, name)))
+    }
+}
+
+/// The objects of the project in one node's Docker Engine.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AdoptedEngine {
+    pub node: NodeId,
+    /// The containers of a Compose project.
+    pub containers: Vec<AdoptedContainer>,
+    /// The services of a stack, on one manager of its Swarm.
+    pub services: Vec<AdoptedService>,
+    /// Docker's names of the copied volumes, by their names in the cluster.
+    pub volumes: BTreeMap<String, String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AdoptedContainer {
+    pub name: String,
+    pub restart_policy: String,
+    pub max_retries: u32,
+    pub was_running: bool,
+    /// The length of the container's longest chain of dependencies.
+    pub depth: u32,
+    /// Whether another container waits until this one is healthy.
+    pub is_awaited: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AdoptedService {
+    pub name: String,
+    pub was_running: bool,
+    /// The Swarm's ID of the node with the service's data, or empty.
+    pub data_node: String,
+    /// The task's anonymous volumes by target. A new task would get empty ones.
+    pub anonymous_volumes: BTreeMap<String, String>,
+}
+
+/// A phase is recorded before its work starts, and all work can be repeated. Tokens depend on the order of the variants.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum AdoptionPhase {
+    /// Docker serves.
+    Copying,
+    /// Docker's containers stop, and the remaining changes are copied.
+    StoppingDocker,
+    Deploying,
+    AwaitingTasks,
+    Adopted,
+    /// The cluster serves.
+    CopyingBack,
+    /// The tasks stop, and the remaining changes are copied.
+    StoppingTasks,
+    /// The way back has failed.
+    ResumingTasks,
+    /// The stack is removed, the copies replace Docker's data, and its containers start.
+    StartingDocker,
+    /// The cluster's volumes move to the trash.
+    Cleaning,
+    Returned,
+}
+
+impl AdoptionPhase {
+    pub fn is_finished(self) -> bool {
+        matches!(self, Self::Adopted | Self::Returned)
+    }
+
+    pub fn after_success(self) -> Self {
+        match self {
+            Self::Copying => Self::StoppingDocker,
+            Self::StoppingDocker => Self::Deploying,
+            Self::Deploying => Self::AwaitingTasks,
+            Self::AwaitingTasks | Self::ResumingTasks | Self::Adopted => Self::Adopted,
+            Self::CopyingBack => Self::StoppingTasks,
+            Self::StoppingTasks => Self::StartingDocker,
+            Self::StartingDocker => Self::Cleaning,
+            Self::Cleaning | Self::Returned => Self::Returned,
+        }
+    }
+
+    /// A failure leads towards the side that has the newest data. The same phase means a retry.
+    pub fn after_failure(self, is_deployed: bool) -> Self {
+        match self {
+            Self::Copying => Self::Cleaning,
+            Self::Deploying if is_deployed => Self::CopyingBack,
+            Self::StoppingDocker | Self::Deploying => Self::StartingDocker,
+            Self::AwaitingTasks => Self::CopyingBack,
+            Self::CopyingBack => Self::Adopted,
+            Self::StoppingTasks => Self::ResumingTasks,
+            Self::ResumingTasks | Self::StartingDocker | Self::Cleaning | Self::Adopted | Self::Returned => {
+                self
+            }
+        }
+    }
+
+    pub fn description(self) -> &'static str {
+        match self {
+            Self::Copying => "copying the data while Docker serves",
+            Self::StoppingDocker => "stopping Docker's containers, and copying the rest",
+            Self::Deploying => "deploying the stack",
+            Self::AwaitingTasks => "waiting for the services to become ready",
+            Self::Adopted => "the project runs in the cluster",
+            Self::CopyingBack => "preparing the way back while the cluster serves",
+            Self::StoppingTasks => "stopping the services",
+            Self::ResumingTasks => "starting the services again",
+            Self::StartingDocker => "starting Docker's containers",
+            Self::Cleaning => "removing the cluster's copies of the volumes",
+            Self::Returned => "the project is in Docker",
+        }
+    }
+}

@@ -1,0 +1,16 @@
+//! The plans and records of adoptions.
+
+enums! {
+    AdoptionPhase: "phase" {
+        Copying, StoppingDocker, Deploying, AwaitingTasks, Adopted, CopyingBack, StoppingTasks, ResumingTasks,
+        StartingDocker, Cleaning, Returned
+    };
+}
+
+messages! {
+    Adoption { plan, phase, request, since, failure, obstacle, copies_back, stopped_services }
+    AdoptionPlan { engines, running, timeout as timeout_micros }
+    AdoptedEngine { node, containers, services, volumes }
+    AdoptedContainer { name, restart_policy, max_retries, was_running, depth, is_awaited }
+    AdoptedService { name, was_running, data_node, anonymous_volumes }
+}

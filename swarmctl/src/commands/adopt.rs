@@ -1,0 +1,208 @@
+//! `adopt`: plans the move of a project from Docker, and follows the leader while it switches over. See ADR 55.
+
+mod bring;
+mod compose_file;
+mod differences;
+mod inventory;
+mod plan;
+mod source;
+mod storage;
+
+use std::io::IsTerminal;
+use std::time::Duration;
+
+use swarm_model::{Adoption, AdoptionPhase};
+use swarm_proto::v1;
+
+use crate::cli::{AdoptArgs, DeployArgs};
+use crate::connection::client::Client;
+use crate::connection::older_managers::has_format;
+use crate::deploy::images::BuildPurpose;
+use crate::deploy::prepare::prepare;
+use crate::deploy::project_paths::fallback;
+use crate::deploy::{apply, project};
+use crate::display::prompt::{self, Echo};
+use crate::failure::{Failure, FailureCode, Result};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(90);
+/// How long the command waits for a step that the leader keeps retrying.
+const OBSTACLE_TIMEOUT: Duration = Duration::from_mins(1);
+
+pub async fn run(client: &Client, mut args: AdoptArgs) -> Result<()> {
+    if args.project.preview.is_some() {
+        return Err(Failure::usage("adopt does not support --preview"));
+    }
+    if !has_format(client, Adoption::FORMAT).await? {
+        return Err(Failure::failed("adopt needs a cluster whose nodes are all upgraded")
+            .hint("swarmctl cluster upgrade"));
+    }
+    let name = match args.name.take().or(args.project.project_name.take()) {
+        Some(name) => name,
+        None => project::open(&args.project)?.project_name,
+    };
+    args.project.project_name = Some(name.clone());
+    if args.forget {
+        client.adoptions().forget(v1::ForgetAdoptionRequest { name: name.clone() }).await?;
+        eprintln!("removed the record of the adoption of {name}");
+        return Ok(());
+    }
+    if args.undo {
+        return undo(client, &name, &args).await;
+    }
+    if let Some(earlier) = follow(client, &name).await?.filter(|it| it.phase == AdoptionPhase::Adopted) {
+        if args.replace || client.list_stacks().await?.iter().all(|it| it.name != name) {
+            let failure =
+                Failure::failed(format!("{name} was already adopted, so Docker's data may be outdated"));
+            return Err(failure
+                .hint(format!("swarmctl up; or to adopt it again, first: swarmctl adopt --forget {name}")));
+        }
+        return report(&name, Some(earlier), AdoptionPhase::Adopted);
+    }
+    adopt(client, &name, args).await
+}
+
+async fn adopt(client: &Client, name: &str, args: AdoptArgs) -> Result<()> {
+    let mut source = source::Source::read(client, name, &args).await?;
+    let plan = plan::Plan::new(&source, &args);
+    plan.print(&source);
+    plan.check(args.force)?;
+    if args.dry_run {
+        return Ok(());
+    }
+    confirm(args.yes).await?;
+    bring::bring_objects(client, &plan, &mut source).await?;
+    let deploy = DeployArgs { stack_args: source.stack_args, ..DeployArgs::default() };
+    let mut prepared = prepare(client, &deploy.stack_args, &[], BuildPurpose::Deployment, false).await?;
+    prepared.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    plan.check_mounted(&prepared.request)?;
+    let copied = apply::copy_data(client, &deploy, &mut prepared).await;
+    prepared.holds.release(client).await;
+    copied?;
+    let request =
+        v1::StartAdoptionRequest { plan: Some((&plan.switch).into()), deployment: Some(prepared.request) };
+    client.adoptions().start(request).await?;
+    eprintln!("the move continues in the cluster if this command is interrupted");
+    report(name, follow(client, name).await?, AdoptionPhase::Adopted)?;
+    fallback::store_files(client, &prepared.direct_paths).await;
+    Ok(())
+}
+
+async fn undo(client: &Client, name: &str, args: &AdoptArgs) -> Result<()> {
+    let Some(before) = get(client, name).await? else {
+        return Err(Failure::failed(format!("project {name} was not adopted from Docker")));
+    };
+    if before.phase == AdoptionPhase::Returned {
+        eprintln!("{name} is already back in Docker");
+        return Ok(());
+    }
+    let volumes = Vec::from_iter(before.plan.volumes().map(|it| it.1.as_str())).join(", ");
+    eprintln!(
+        "removing stack {name}, and starting it in Docker with the images and settings that it had there"
+    );
+    match (volumes.is_empty(), args.no_copy_back) {
+        (true, _) => {}
+        (false, true) => {
+            eprintln!("  the newer data of {volumes} moves to the trash; bind mounts keep theirs")
+        }
+        (false, false) => eprintln!(
+            "  copying back {volumes}; Docker's older data stays beside each, in _data.before-undo-TIME"
+        ),
+    }
+    for service in
+        before.plan.engines.iter().flat_map(|it| &it.services).filter(|it| !it.data_node.is_empty())
+    {
+        eprintln!("  {} gets a constraint for the node with its data", service.name);
+    }
+    let is_new = |it: &&v1::Volume| {
+        it.directory.is_none() && !it.removed && before.plan.volumes().all(|known| *known.1 != it.name)
+    };
+    for volume in super::stack::removal::volumes_of(client, name).await?.iter().filter(is_new) {
+        eprintln!("warning: volume {} did not come from Docker, and stays in the cluster", volume.name);
+    }
+    confirm(args.yes).await?;
+    client
+        .adoptions()
+        .undo(v1::UndoAdoptionRequest { name: name.to_owned(), discards_changes: args.no_copy_back })
+        .await?;
+    report(name, follow(client, name).await?, AdoptionPhase::Returned)
+}
+
+async fn confirm(is_confirmed: bool) -> Result<()> {
+    if is_confirmed || !std::io::stdin().is_terminal() {
+        return Ok(());
+    }
+    match prompt::read_line("Continue? [y/N] ", Echo::On).await?.trim() {
+        "y" | "Y" | "yes" => Ok(()),
+        _ => Err(Failure::failed("cancelled; nothing was changed")),
+    }
+}
+
+async fn list(client: &Client) -> Result<Vec<(String, Adoption)>> {
+    let call = || async { client.adoptions().list(v1::ListAdoptionsRequest {}).await };
+    let all = swarm_client::retry_for(RECONNECT_TIMEOUT, swarm_client::is_transient, call)
+        .await?
+        .into_inner()
+        .adoptions;
+    let convert = |(name, it): (String, v1::Adoption)| {
+        Adoption::try_from(it).map(|it| (name, it)).map_err(|error| Failure::failed(error.to_string()))
+    };
+    all.into_iter().map(convert).collect()
+}
+
+async fn get(client: &Client, name: &str) -> Result<Option<Adoption>> {
+    Ok(list(client).await?.into_iter().find(|it| it.0 == name).map(|it| it.1))
+}
+
+/// Prints the phases until the adoption has finished. The leader bounds the time of each attempt.
+async fn follow(client: &Client, name: &str) -> Result<Option<Adoption>> {
+    let (mut shown, mut stuck_since) = (None, None);
+    loop {
+        let record = get(client, name).await?;
+        let Some(record) = record.as_ref().filter(|it| !it.phase.is_finished()) else { return Ok(record) };
+        if shown.replace(record.phase) != Some(record.phase) {
+            eprintln!("{name}: {}", record.phase.description());
+            stuck_since = None;
+        }
+        if !record.obstacle.is_empty()
+            && stuck_since.get_or_insert_with(std::time::Instant::now).elapsed() > OBSTACLE_TIMEOUT
+        {
+            let failure = Failure::new(
+                FailureCode::Timeout,
+                format!("{name} may be down: {} keeps failing", record.phase.description()),
+            );
+            return Err(failure
+                .cause(&record.obstacle)
+                .hint("fix the cause; the cluster keeps trying, see: swarmctl status"));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn report(name: &str, record: Option<Adoption>, goal: AdoptionPhase) -> Result<()> {
+    let record =
+        record.ok_or_else(|| Failure::failed(format!("the record of the adoption of {name} was removed")))?;
+    let cause =
+        if record.failure.is_empty() { "another command has reversed the move" } else { &record.failure };
+    match (record.phase == AdoptionPhase::Adopted, record.phase == goal) {
+        (false, true) => eprintln!("{name} is back in Docker"),
+        (true, true) if record.failure.is_empty() => {
+            eprintln!("{name} has moved to the cluster   undo: swarmctl adopt --undo {name}")
+        }
+        (false, false) => {
+            return Err(Failure::new(
+                FailureCode::RolledBack,
+                format!("{name} was not adopted, and stays in Docker"),
+            )
+            .cause(cause));
+        }
+        (true, _) => {
+            return Err(Failure::failed(format!(
+                "the last move of {name} failed, and it stays in the cluster"
+            ))
+            .cause(cause)
+            .hint("swarmctl status"));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,71 @@
+//! Creates what the stack needs besides its data, while Docker keeps serving. Each step can be repeated.
+
+use swarm_proto::v1;
+
+use super::plan::{Image, Plan};
+use super::source::Source;
+use crate::cli::WaitArgs;
+use crate::commands::compose::down::remove_volumes;
+use crate::commands::stack::removal;
+use crate::connection::client::Client;
+use crate::failure::Result;
+
+pub async fn bring_objects(client: &Client, plan: &Plan, source: &mut Source) -> Result<()> {
+    let mut facts = plan.facts.clone();
+    for ((name, id), image) in &plan.images {
+        let digest = bring_image(client, name, id, image).await?;
+        facts.images.extend(image.services.iter().map(|it| (it.clone(), digest.clone())));
+    }
+    source.stack_args.up.adopted = Some(facts);
+    if source.cluster.has_stack {
+        removal::remove(
+            client,
+            &source.docker.name,
+            false,
+            false,
+            &WaitArgs { quiet: true, ..WaitArgs::default() },
+        )
+        .await?;
+    }
+    remove_volumes(client, Vec::from_iter(plan.replaced_volumes.clone()), false).await?;
+    for node in &plan.labelled_nodes {
+        let (node_id, version) = (node.id.clone(), node.meta.unwrap_or_default().version);
+        client.nodes().update(v1::UpdateNodeRequest { node_id, version, spec: node.spec.clone() }).await?;
+    }
+    for request in &plan.networks {
+        client.networks().create(request.clone()).await?;
+    }
+    for request in &plan.files {
+        client.files().create(request.clone()).await?;
+    }
+    for request in &plan.external_volumes {
+        // The name of a removed volume is taken until its node has deleted the data.
+        let is_taken = |it: &tonic::Status| {
+            matches!(it.code(), tonic::Code::AlreadyExists | tonic::Code::FailedPrecondition)
+        };
+        swarm_client::retry_for(super::OBSTACLE_TIMEOUT, is_taken, || async {
+            client.volumes().create(request.clone()).await
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+/// Returns the digest if the registry has the image. A copy in the cluster's store would hide the tag's later versions.
+async fn bring_image(client: &Client, name: &str, id: &str, image: &Image) -> Result<Option<String>> {
+    for digest in &image.registry_digests {
+        let request =
+            v1::ResolveImageRequest { name: format!("{name}@{digest}"), with_volumes: true, login: None };
+        if client.images().resolve(request).await.is_ok() {
+            return Ok(Some(digest.clone()));
+        }
+    }
+    eprintln!("copying image {name}");
+    let request = v1::ImportDockerImageRequest {
+        node_id: image.node.to_string(),
+        image_id: id.to_owned(),
+        name: name.to_owned(),
+    };
+    client.adoptions().import_image(request).await?;
+    Ok(None)
+}

@@ -1,0 +1,253 @@
+//! `up` and `adopt` beside Debian's `dockerd`.
+
+use std::io::{BufRead, BufReader};
+use std::process::Stdio;
+
+use swarm_tests::bench::docker_engine::DockerEngine;
+use swarm_tests::bench::process::output;
+use swarm_tests::e2e::{
+    Arguments, Cluster, KillOnDrop, Options, Output, busybox_image, ensure, eventually, get_path,
+};
+
+/// The database logs each start in a volume and in a directory, and exits if another instance has the directory.
+const PROJECT: &str = r#"name: shop
+services:
+  db:
+    image: busybox:1
+    init: true
+    restart: always
+    environment: [PASSWORD=a$$b]
+    command: [sh, -c, "mkdir /dir/lock || echo twice >>/dir/faults; trap 'rmdir /dir/lock; exit' TERM; echo x | tee -a /dir/log >>/data/log;
+      httpd -h /data; sleep 1d & wait"]
+    ports: ['8080:80']
+    volumes: ['data:/data', './dir:/dir', /anonymous]
+    networks: [default, front]
+  idle: {image: 'busybox:1', init: true, profiles: [idle]}
+volumes: {data: {}}
+networks: {front: {external: true}}"#;
+
+struct Server {
+    docker: DockerEngine,
+    cluster: Cluster,
+}
+
+impl Server {
+    /// Docker runs on the last node.
+    fn start(nodes: u16) -> Self {
+        let cluster = Cluster::with(Options { nodes, has_docker: true, ..Options::default() });
+        let docker = DockerEngine::beside(&cluster, nodes).expect("dockerd starts");
+        docker.load(&busybox_image("busybox:1").write(cluster.directory())).expect("the image loads");
+        cluster.run_on(1, &format!("cd '{}'; mkdir shop laptop", cluster.path("")));
+        Self { docker, cluster }
+    }
+
+    fn with_project(self) -> Self {
+        self.cluster.write("shop/compose.yaml", PROJECT);
+        self.docker("network create front");
+        self.compose("up --detach");
+        self.compose("exec db sh -c 'echo old | tee /data/row >/anonymous/row; chown 7:8 /data /data/row'");
+        self
+    }
+
+    #[track_caller]
+    fn docker(&self, line: &str) -> String {
+        output(self.docker.client().args(line.words()).current_dir(self.cluster.path("shop")))
+            .expect(line)
+            .trim()
+            .to_owned()
+    }
+
+    #[track_caller]
+    fn compose(&self, line: &str) -> String {
+        output(self.docker.compose().args(line.words()).current_dir(self.cluster.path("shop")))
+            .expect(line)
+            .trim()
+            .to_owned()
+    }
+
+    fn ctl(&self, directory: &str, line: &str) -> Output {
+        Output::of(
+            self.cluster
+                .ctl_command(1, line)
+                .env_remove("CI")
+                .env_remove("SWARMCTL_PROJECT_FILES")
+                .current_dir(self.cluster.path(directory)),
+        )
+    }
+
+    /// Checks that the volume has every start, and that no two instances overlapped.
+    fn check_data(&self) {
+        eventually("the site has all writes", || {
+            let served = get_path(self.cluster.endpoint(self.cluster.network().node_count(), 8080), "/log")?;
+            let logged = std::fs::read_to_string(self.cluster.path("shop/dir/log")).unwrap_or_default();
+            ensure(served.trim() == logged.trim(), format!("{served:?} {logged:?}"))
+        });
+        assert!(!self.cluster.directory().join("shop/dir/faults").exists());
+    }
+}
+
+#[test]
+fn up_does_no_harm_beside_docker_and_adopt_moves_a_project_in_and_back() {
+    let server = Server::start(1).with_project();
+    let cluster = &server.cluster;
+    cluster.load(&busybox_image("busybox:1"));
+    cluster.load(&busybox_image("other:1"));
+    server.ctl("shop", "up").assert_exit(1, "swarmctl adopt shop");
+    let create = format!(
+        "service create --stop-signal KILL --name a --mount type=bind,source={},target=/dir",
+        cluster.path("shop/dir")
+    );
+    cluster.ctl_fails(&format!("{create} busybox:1"), 1, "would corrupt");
+    for allowed in ["other:1", "--label swarm.allow-second-writer=true busybox:1"] {
+        cluster.ctl(&format!("{create} {allowed}")).assert_exit(0, "shop-db-1 writes to");
+        cluster.ctl_ok("service rm a");
+    }
+    let empty = "{name: shop, services: {db: {image: 'busybox:1', init: true, volumes: ['data:/data']}}, volumes: {data: }}";
+    cluster.write("shop/empty.yaml", empty);
+    server.ctl("shop", "up --quiet -f empty.yaml").assert_exit(0, "Docker has data in shop_data on node-1");
+    cluster.wait_text(1, "status", 0, "adopt --replace shop");
+    server.ctl("shop", "adopt").assert_exit(1, "add --replace");
+    cluster.write("shop/other.yaml", PROJECT.replace("a$$b", "").replace(", /anonymous", ""));
+    let risky = server.ctl("shop", "adopt --replace -f other.yaml");
+    ["lose the variable PASSWORD", "data at /anonymous"].iter().for_each(|it| risky.assert_exit(1, it));
+
+    server.compose("create idle");
+    server.ctl("shop", "adopt --replace").assert_code(0);
+    server.check_data();
+    let state = "inspect -f '{{.State.Status}} {{.HostConfig.RestartPolicy.Name}}' shop-db-1 shop-idle-1";
+    assert_eq!(server.docker(state), "exited no\ncreated no");
+    assert_eq!(
+        cluster.ctl_ok("exec shop_db sh -c 'cat /anonymous/row; stat -c %u:%g /data /data/row'"),
+        "old\n7:8\n7:8\n"
+    );
+    assert!(cluster.running("shop_idle").is_empty() && !cluster.ctl_ok("status").contains("Docker"));
+    server.ctl("shop", "up").assert_exit(0, "up to date");
+
+    cluster.ctl_ok("exec shop_db sh -c 'echo new | tee /data/row >/anonymous/row'");
+    server.ctl("shop", "adopt --undo").assert_code(0);
+    server.check_data();
+    assert_eq!(server.docker(state), "running always\ncreated no");
+    assert_eq!(server.compose("exec db cat /data/row /anonymous/row"), "new\nnew");
+    cluster.run_on(
+        1,
+        &format!(
+            "grep -q old {}.before-undo-*/row",
+            server.docker("volume inspect -f {{.Mountpoint}} shop_data")
+        ),
+    );
+}
+
+#[test]
+fn a_failed_adoption_returns_with_the_writes_that_its_tasks_have_accepted() {
+    let server = Server::start(2).with_project();
+    let check =
+        "    healthcheck: {test: 'echo accepted >/data/row; false', interval: 200ms, retries: 1}\n    ports";
+    server.cluster.write("laptop/compose.yaml", PROJECT.replace("    ports", check));
+    server.ctl("laptop", "adopt -f compose.yaml").assert_error("stays in Docker");
+    server.check_data();
+    assert_eq!(server.compose("exec db cat /data/row"), "accepted");
+    server.cluster.wait_text(1, "status", 0, "move failed");
+
+    ["shop", "laptop"]
+        .iter()
+        .for_each(|it| std::fs::remove_file(server.cluster.path(&format!("{it}/compose.yaml"))).unwrap());
+    server.ctl("laptop", "adopt shop").assert_exit(0, "wrote compose.yaml");
+    server.check_data();
+    assert_eq!(
+        server.cluster.ctl_ok("exec shop_db sh -c 'echo $PASSWORD; echo discarded >/data/row'"),
+        "a$b\n"
+    );
+    server.ctl("laptop", "adopt --undo --no-copy-back").assert_code(0);
+    assert_eq!(server.docker("exec shop-db-1 cat /data/row"), "accepted");
+}
+
+#[test]
+fn an_adoption_finishes_after_its_command_or_its_daemon_was_killed() {
+    interrupt(&[(0, 1), (1, 0)]);
+}
+
+#[test]
+#[ignore = "long; run tools/test --all long"]
+fn an_adoption_finishes_after_an_interruption_in_any_phase() {
+    interrupt(&[(0, 0), (1, 1), (2, 2), (3, 3)]);
+}
+
+/// Each round kills the command and the daemon after this many phases of the way in, and of the way back.
+fn interrupt(rounds: &[(usize, usize)]) {
+    let mut server = Server::start(1).with_project();
+    for (line, phases) in rounds.iter().flat_map(|it| [("adopt", it.0), ("adopt --undo", it.1)]) {
+        let mut command = server.cluster.ctl_command(1, line);
+        let mut child = KillOnDrop(
+            command.current_dir(server.cluster.path("shop")).stderr(Stdio::piped()).spawn().expect(line),
+        );
+        let lines = BufReader::new(child.0.stderr.take().expect(line)).lines().map_while(Result::ok);
+        let reached =
+            lines.filter(|it| it.starts_with("shop: ")).take(phases + 1).last().expect("a phase starts");
+        drop(child);
+        server.cluster.kill_and_restart(1);
+        server.cluster.wait_node(1, "Ready");
+        eprintln!("{line} was interrupted at {reached}");
+        server.ctl("shop", line).assert_code(0);
+        server.check_data();
+        assert_eq!(server.docker("ps -q").is_empty(), line == "adopt");
+    }
+}
+
+const STACK: &str = "version: '3.8'
+services:
+  db:
+    image: busybox:1
+    init: true
+    command: [httpd, -f, -h, /data]
+    ports: [{published: 8080, target: 80, mode: host}]
+    volumes: ['data:/data', /anonymous]
+    secrets: [{source: key, target: password}]
+    configs: [settings]
+    deploy: {endpoint_mode: dnsrr, placement: {constraints: [node.labels.disk==ssd]}, resources: {limits: {memory: 64M}}}
+  agent: {image: 'busybox:1', init: true, deploy: {mode: global, endpoint_mode: dnsrr}}
+volumes: {data: {}}
+secrets: {key: {file: ./key}}
+configs: {settings: {file: ./key}}";
+
+#[test]
+fn a_swarm_stack_without_its_file_moves_in_from_the_node_of_each_task() {
+    let server = Server::start(2);
+    let (cluster, other) = (&server.cluster, DockerEngine::beside(&server.cluster, 1).unwrap());
+    other.load(&busybox_image("busybox:1").write(cluster.directory())).unwrap();
+    other.run("run --rm -v shop_data:/data busybox:1 touch /data/outdated").unwrap();
+    server.docker(&format!("swarm init --advertise-addr {}", cluster.address(2)));
+    other
+        .run(&format!(
+            "swarm join --token {} {}",
+            server.docker("swarm join-token -q worker"),
+            cluster.address(2)
+        ))
+        .unwrap();
+    server
+        .docker(&format!("node update --label-add disk=ssd {}", server.docker("info -f {{.Swarm.NodeID}}")));
+    cluster.write("shop/key", "sesame\n");
+    server.docker(&format!(
+        "stack deploy --resolve-image never -c '{}' shop",
+        cluster.write("shop/stack.yaml", STACK)
+    ));
+    let in_docker = |script: &str| {
+        let tasks = || server.docker("stack ps shop -f desired-state=running --format {{.CurrentState}}");
+        eventually("the stack runs", || {
+            ensure(tasks().matches("Running").count() == 3, server.docker("stack ps --no-trunc shop"))
+        });
+        server.docker(&format!("exec {} sh -c '{script}'", server.docker("ps -qf name=shop_db")))
+    };
+    in_docker("echo old | tee /data/row >/anonymous/row");
+
+    server.ctl("laptop", "adopt shop").assert_exit(0, "wrote compose.yaml");
+    assert_eq!((server.docker("ps -q").as_str(), other.run("ps -q").unwrap().trim()), ("", ""));
+    let read = "ls /data; cat /data/row /anonymous/row /run/secrets/password /settings";
+    assert_eq!(cluster.ctl_ok(&format!("exec shop_db sh -c '{read}'")), "row\nold\nold\nsesame\nsesame\n");
+    assert_eq!(get_path(cluster.endpoint(2, 8080), "/row").unwrap().trim(), "old");
+    server.ctl("laptop", "up").assert_exit(0, "up to date");
+
+    cluster.ctl_ok("exec shop_db sh -c 'echo new | tee /data/row >/anonymous/row'");
+    server.ctl("laptop", "adopt --undo").assert_code(0);
+    assert_eq!(in_docker(read), "row\nnew\nnew\nsesame\nsesame");
+    assert_eq!(get_path(cluster.endpoint(2, 8080), "/row").unwrap().trim(), "new");
+}
