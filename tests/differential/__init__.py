@@ -2,8 +2,8 @@
 
 | Job | Modules |
 | --- | --- |
-| Generate a case | `case`, `randomness`, `generate_project`, `generate_steps` |
-| Start the two sides | `processes`, `image`, `dockerd`, `name_server`, `cluster` |
+| Generate a case | `case`, `randomness`, `generate_project`, `generate_steps`, `generate_scripts` |
+| Start the two sides | `processes`, `hosts`, `image`, `dockerd`, `name_server`, `cluster` |
 | Run a case on one side | `runner`, `observation`, `normalization` |
 | Judge the results | `comparison`, `declared`, `shrinking`, `report` |
 | Store Docker's answers | `answers` |

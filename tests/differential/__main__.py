@@ -3,6 +3,7 @@
 import argparse
 import contextlib
 import os
+import shutil
 import sys
 import tempfile
 import time
@@ -40,7 +41,7 @@ def parse_options():
     add("--refresh", action="store_true", help="discard the cached answers for the seeds first")
     add = parser.add_mutually_exclusive_group().add_argument
     add("--shrink", action="store_true", help="reduce each failing case")
-    add("--replay", action="store_true", help="run the recorded cases (default: all of them); needs no Docker")
+    add("--replay", action="store_true", help="run the recorded cases (default: all of them); needs no dockerd")
     add("--record", action="store_true", help="write the cases and Docker's answers to tests/differential/recorded")
     add("--fill-cache", action="store_true", help="only cache Docker's answers")
     add("--check-docker", action="store_true", help="compare Docker with its own answers, to find unstable cases")
@@ -49,6 +50,12 @@ def parse_options():
     if options.record and options.seeds is None:
         parser.error("--record requires --seeds")
     return options
+
+
+def find_docker() -> Path | None:
+    """Returns the client that both sides use."""
+    found = shutil.which(os.environ.get("DOCKER_CLI") or TARGET / "tools/docker-cli/bin/docker") or shutil.which("docker")
+    return Path(found).absolute() if found else None
 
 
 class Test:
@@ -79,14 +86,18 @@ class Test:
 
     def _start_sides(self, stack, directory):
         options, archives = self.options, image.write_archives(directory)
+        docker = find_docker()
+        if not docker and any("shell" in step for case in self.cases.values() for step in case.steps):
+            raise processes.SetupError("docker not found; run tools/test first, or set DOCKER_CLI")
         has_answers = options.replay or all(map(self.cache.has, self.cases.values()))
         if options.shrink or options.check_docker or not has_answers:
             compose = Path(os.environ.get("DOCKER_COMPOSE") or TARGET / "tools/compose/bin/docker-compose").absolute()
-            self.docker = stack.enter_context(dockerd.start(directory / "docker", compose, archives))
+            self.docker = stack.enter_context(dockerd.start(directory / "docker", compose, docker, archives))
         if options.check_docker:
             self.tested = self.docker
         elif not (options.record or options.fill_cache):
-            self.tested = stack.enter_context(cluster.start(directory / "swarm", options.bin, archives, options.nodes))
+            side = cluster.start(directory / "swarm", options.bin, docker, archives, options.nodes)
+            self.tested = stack.enter_context(side)
 
     def _run_seed(self, seed):
         case, started = self.cases[seed], time.monotonic()

@@ -3,17 +3,22 @@
 A step is one of these objects:
 
 - `{"command": "up -d"}` runs Compose. With `"meanwhile": "stop web"`, a second command runs while the first waits.
+- `{"shell": "docker stop PROJECT-web-1"}` runs a shell line, which can call `docker` and `docker-compose`.
 - `{"edit": [FILE, KEY...], "value": VALUE}` changes a file or a key of the Compose file. No value deletes the key.
 
-The runner replaces the placeholders `PROJECT` and `PORT1` to `PORT8` in files and commands.
+The runner replaces the placeholders `PROJECT` and `PORT1` to `PORT8` in files and commands. `HOST_PATH` becomes an
+absolute path outside the project directory, also in the name of a file.
 """
 
 import copy
 import json
+import re
 import shlex
 from dataclasses import dataclass
+from typing import Any
 
 COMPOSE_FILE = "compose.yaml"
+HOST_PATH = "HOST_PATH"
 PORT_COUNT = 8
 # The variables of the shell that runs Compose.
 SHELL_ENVIRONMENT = {"FROM_SHELL": "shell", "EMPTY_IN_SHELL": ""}
@@ -76,7 +81,10 @@ def file_text(content):
     return content if isinstance(content, str) else json.dumps(content, indent=2) + "\n"
 
 
-def subcommand(step):
+def subcommand(step: dict[str, Any]) -> str:
+    if "shell" in step:
+        calls = re.findall(r"\bdocker \w+", step["shell"])
+        return str(calls[-1]) if calls else "shell"
     words = [word for word in shlex.split(step.get("command", "edit")) if word != "--dry-run"]
     return words[2] if words[0] == "--profile" else words[0]
 
@@ -93,5 +101,5 @@ def has_anonymous_volume(service):
     return "/anonymous" in service.get("volumes", [])
 
 
-def replica_count(service):
-    return service.get("scale", service.get("deploy", {}).get("replicas", 1))
+def replica_count(service: dict[str, Any]) -> int:
+    return int(service.get("scale", service.get("deploy", {}).get("replicas", 1)))

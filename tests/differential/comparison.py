@@ -56,10 +56,13 @@ class Verdict:
 
 def judge(side, case, docker_answers, declarations):
     """Runs the case until the first undeclared difference."""
-    verdict = Verdict()
+    verdict, previous = Verdict(), {}
     with Run(side, case) as run:
         for index, (docker, ours) in enumerate(zip(docker_answers, run.answers(), strict=True)):
-            if _has_replica_gap(docker):
+            current = docker.get("containers", previous)
+            has_removed, previous = bool(previous.keys() - current.keys()), current
+            # The gap that `docker rm` leaves does not depend on timing.
+            if has_removed and "command" in case.steps[index] and _has_replica_gap(docker):
                 verdict.is_cut_short = True
                 # The exit code does not depend on the replica numbers.
                 docker, ours = ({key: it.get(key, []) for key in ("exit_code", "stderr")} for it in (docker, ours))

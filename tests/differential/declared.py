@@ -9,7 +9,7 @@ from .comparison import Difference
 
 MAX_DECLARATIONS = 8
 DATA_RULE_ERRORS = ("would get an empty anonymous volume", "would share the anonymous volume")
-UPDATE_ERRORS = ("so the old containers keep running", "with --no-recreate, because its definition has changed")
+UPDATE_ERROR = "so the old containers keep running"
 COMPOSE_LIMITS = (
     # An inline config, in a container whose `user` is a name or has a group, or in a dry run.
     "strconv.Atoi: parsing",
@@ -77,7 +77,7 @@ def _kept_old_containers(difference):
     return (
         difference.path == ("exit_code",)
         and (difference.docker, difference.ours) == (0, 1)
-        and any(text in line for text in UPDATE_ERRORS for line in difference.our_answer["stderr"])
+        and any(UPDATE_ERROR in line for line in difference.our_answer["stderr"])
     )
 
 
@@ -149,7 +149,7 @@ DECLARATIONS = [
     ),
     Declaration(
         "rolling updates",
-        "Only an update changes the definition of replicas, and an unhealthy one holds it, so that old ones keep serving.",
+        "An unhealthy new replica holds an update, so that the old replicas keep serving.",
         _kept_old_containers,
         ends_case=True,
     ),

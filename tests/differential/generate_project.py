@@ -7,6 +7,7 @@ in a *chain*, a project in which each service depends on all earlier services.
 from . import image
 from .case import (
     COMPOSE_FILE,
+    HOST_PATH,
     PORT_COUNT,
     apply_edit,
     has_failing_health_check,
@@ -52,6 +53,17 @@ class Project:
     @property
     def services(self):
         return self.files[COMPOSE_FILE]["services"]
+
+    def add_host_data(self) -> None:
+        """Adds mounts whose data a script reads on the host. Each absolute path already has a file."""
+        for name, service in self.services.items():
+            if "data:/data" not in service.get("volumes", []) and self.random.chance(40):
+                service.setdefault("volumes", []).append("data:/data")
+                self.files[COMPOSE_FILE]["volumes"] = {"data": {}}
+            if "tmpfs" not in service and self.random.chance(50):
+                mode = self.random.choice("", "", "", ":ro")
+                service.setdefault("volumes", []).append(f"{HOST_PATH}/{name}:/scratch{mode}")
+                self.files[f"{HOST_PATH}/{name}/from-host"] = ""
 
     def with_dependencies(self, names):
         found = list(names)

@@ -6,17 +6,24 @@ out only the commands whose result on Docker depends on timing.
 
 from .case import Case, is_short_lived, replica_count
 from .generate_project import PROFILE, Project
+from .generate_scripts import Scripts
 from .randomness import Random
 
 MIN_STEPS = 5
 MAX_STEPS = 8
+# The multiples of this number are the seeds that mix `docker` with Compose.
+MIXED_SEED_INTERVAL = 3
 
 
-def generate(seed):
+def generate(seed: int) -> Case:
     random = Random(seed)
     project = Project(random)
+    scripts = None
+    if seed % MIXED_SEED_INTERVAL == 0:
+        project.add_host_data()
+        scripts = Scripts(random, project)
     files = project.files
-    return Case(files, Steps(random, project).sequence())
+    return Case(files, Steps(random, project).sequence(scripts))
 
 
 class Steps:
@@ -27,7 +34,7 @@ class Steps:
         self.project = project
         self.steps = []
 
-    def sequence(self):
+    def sequence(self, scripts: Scripts | None) -> list[dict]:
         length = MIN_STEPS + self.random.below(MAX_STEPS - MIN_STEPS + 1)
         first = {self.plain_up: 10, self.up: 6, self.attached_up: 4, self.create: 1, self.run: 1}
         later = {
@@ -36,6 +43,9 @@ class Steps:
             self.exec: 7, self.mark: 8, self.wait: 2, self.logs: 5, self.ls: 2, self.port: 6, self.ps: 5,
             self.invalid: 3,
         }  # fmt: skip
+        if scripts:
+            first[self.plain_up] *= 4
+            later[scripts.steps] = 4 * sum(later.values())
         while len(self.steps) < length:
             added = self.random.weighted(later if self.steps else first)()
             self.steps += [{"command": step} if isinstance(step, str) else step for step in added]

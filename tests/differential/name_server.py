@@ -9,11 +9,10 @@ import sys
 
 RESPONSE_FLAGS = b"\x81\x83"
 ADDRESS = "10.127.0.53"
-# Starts the server in a new network namespace. It ends with the process that runs these lines.
+# Starts the server on a new host.
 START_SCRIPT = f"""
-ip link set lo up
 ip address add {ADDRESS}/32 dev lo
-setpriv --pdeathsig KILL {shlex.join([sys.executable, __file__])} &
+{shlex.join([sys.executable, __file__])} &
 """
 
 

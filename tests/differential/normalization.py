@@ -3,8 +3,9 @@
 import json
 import re
 import zlib
+from pathlib import Path
 
-from .case import PORT_COUNT
+from .case import HOST_PATH, PORT_COUNT
 
 # The fixed ports are below the ranges from which Docker and the cluster choose ports.
 FIRST_PORT = 21000
@@ -14,21 +15,23 @@ MAX_COMPARED_LINES = 1000
 
 
 class Placeholders:
-    """The values of `PROJECT` and `PORTn` in one run."""
+    """The values of `PROJECT`, `HOST_PATH` and `PORTn` in one run."""
 
-    def __init__(self, project, number):
+    def __init__(self, project: str, number: int, directory: Path) -> None:
         self.project = project
+        self.host_path = directory / f"srv{number}x"
         first_port = FIRST_PORT + number % PORT_BLOCKS * PORT_COUNT
         self.ports = {f"PORT{index + 1}": str(first_port + index) for index in range(PORT_COUNT)}
 
-    def expand(self, text):
+    def expand(self, text: str) -> str:
+        text = text.replace(HOST_PATH, str(self.host_path))
         return re.sub(r"PORT\d", lambda match: self.ports[match[0]], text).replace("PROJECT", self.project)
 
-    def restore(self, text):
+    def restore(self, text: str) -> str:
         """A port keeps the syntax of a number in JSON: the first port becomes 1, the second 2, and so on."""
         for index, port in enumerate(self.ports.values(), 1):
             text = re.sub(rf"(?<=:)( ?){port}\b", rf"\g<1>{index}", text)
-        return text.replace(self.project, "PROJECT")
+        return text.replace(str(self.host_path), HOST_PATH).replace(self.project, "PROJECT")
 
 
 def port_name(number):
@@ -54,6 +57,10 @@ def comparable_stdout(verb, command, stdout, host_names):
             return [f"{len(lines)} lines with the checksum {zlib.crc32(stdout.encode())}"]
         case "run" | "exec":
             return [variable(line, host_names) for line in lines]
+        case "docker ps":
+            return sorted(lines)
+        case _ if verb == "shell" or verb.startswith("docker "):
+            return [_without_id(variable(line, host_names)) for line in lines]
         case "ps":
             return sorted(_without_id(line) if "-q" in words else line for line in lines)
         case "logs" if "--no-log-prefix" in words:

@@ -61,6 +61,8 @@ def _format_step(step):
     if "edit" in step:
         path = " / ".join(step["edit"])
         return f"set {path} to {json.dumps(step['value'])}" if "value" in step else f"delete {path}"
+    if "shell" in step:
+        return step["shell"]
     meanwhile = f" & sleep; docker-compose {step['meanwhile']}" if "meanwhile" in step else ""
     return f"docker-compose {step['command']}{meanwhile}"
 
