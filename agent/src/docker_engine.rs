@@ -2,7 +2,8 @@
 
 pub mod control;
 pub mod inventory;
-pub mod survey;
+pub mod stored_containers;
+mod survey;
 pub mod volumes;
 
 use std::path::{Path, PathBuf};

@@ -76,7 +76,7 @@ pub(crate) struct NodeReports {
     pub usage: WatchedValue<UsageReport>,
     pub node_usage: WatchedValue<NodeUsage>,
     pub volumes: WatchedValue<NodeVolumes>,
-    pub docker_volumes: WatchedValue<Vec<String>>,
+    pub docker: WatchedValue<swarm_model::DockerObjects>,
     /// The numbers of the scans of `host_listeners` that were requested, and that were done.
     pub requested_port_scans: watch::Sender<u64>,
     pub finished_port_scans: watch::Sender<u64>,
@@ -84,9 +84,9 @@ pub(crate) struct NodeReports {
 
 impl NodeReports {
     /// A node without Docker sends no report.
-    pub fn set_docker_volumes(&self, names: Vec<String>) {
-        if !names.is_empty() || self.docker_volumes.0.borrow().is_some() {
-            self.docker_volumes.set(names);
+    pub fn set_docker(&self, objects: swarm_model::DockerObjects) {
+        if objects != swarm_model::DockerObjects::default() || self.docker.0.borrow().is_some() {
+            self.docker.set(objects);
         }
     }
 

@@ -141,7 +141,7 @@ async fn run(
         () = report_usage(managers, channel.clone()) => Ok(()),
         () = report_node_usage(managers, channel) => Ok(()),
         () = report_changes(&reports.host_listeners, AgentMessage::HostListeners, &outbound) => Ok(()),
-        () = report_changes(&reports.docker_volumes, AgentMessage::DockerVolumes, &outbound) => Ok(()),
+        () = report_changes(&reports.docker, AgentMessage::Docker, &outbound) => Ok(()),
         () = report_changes(&reports.faults, node_health::health_message, &outbound) => Ok(()),
         () = report_changes(&reports.volumes, AgentMessage::Volumes, &outbound) => Ok(()),
         () = report_changes(&reports.tunnel_keys, AgentMessage::TunnelKeys, &outbound) => Ok(()),

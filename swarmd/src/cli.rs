@@ -64,7 +64,7 @@ pub struct NodeArgs {
     #[arg(long, value_name = "NAME")]
     pub cgroup_parent: Option<String>,
     /// Socket of the Docker Engine on this host, for swarmctl adopt and the checks beside Docker [default: /run/docker.sock]
-    #[arg(long, value_name = "PATH")]
+    #[arg(long, env = "SWARM_DOCKER_ENGINE", value_name = "PATH")]
     pub docker_engine: Option<PathBuf>,
     /// Registry to use without TLS; localhost never needs TLS
     #[arg(long = "insecure-registry", value_name = "HOST[:PORT]")]

@@ -17,6 +17,7 @@ use super::{CHANGE_TIMEOUT, DockerEngine, escape, items, project_of, text};
 /// The label in which a stopped Swarm service keeps the parts of its spec that were replaced.
 const SAVED_SPEC_LABEL: &str = "swarmctl-adopt.saved";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_UPDATE_RETRIES: usize = 10;
 const START_TIMEOUT: Duration = Duration::from_mins(1);
 
 fn holder_name(volume: &str) -> String {
@@ -48,17 +49,40 @@ impl DockerEngine {
             io::Error::other(format!("Docker's {kind} {name} was removed; {fix}"))
         };
         let mut mounts = Vec::new();
-        for AdoptedContainer { name, .. } in &plan.containers {
+        for AdoptedContainer { name, was_running, .. } in &plan.containers {
             let found = if_found(self.container(name).await)?;
             let found = found
                 .ok_or_else(|| missing("container", name, "create it again with: docker compose create"))?;
+            for (network, it) in found["NetworkSettings"]["Networks"].as_object().into_iter().flatten() {
+                let id = it["NetworkID"].as_str().filter(|it| !it.is_empty()).unwrap_or(network);
+                if *was_running && if_found(self.get(&format!("/networks/{}", escape(id))).await)?.is_none() {
+                    return Err(missing("network", network, "run: docker compose create --force-recreate"));
+                }
+            }
             mounts.extend(items(&found["Mounts"]).iter().map(|it| text(&it["Name"]).to_owned()));
         }
         for AdoptedService { name, .. } in &plan.services {
             let found = if_found(self.get(&format!("/services/{}", escape(name))).await)?;
-            found.ok_or_else(|| missing("service", name, "deploy the stack in Docker again"))?;
+            found.ok_or_else(|| {
+                missing(
+                    "service",
+                    name,
+                    "add --force to copy the data back, and only then deploy the stack in Docker",
+                )
+            })?;
         }
         let running = self.get("/containers/json").await?;
+        if plan.writers.iter().any(|id| items(&running).iter().all(|it| it["Id"] != *id)) {
+            return Err(io::Error::other(
+                "a container has stopped or was replaced during the copy; try again",
+            ));
+        }
+        let is_one_off = |it: &&Value| it["Labels"]["com.docker.compose.oneoff"] == "True";
+        if items(&running).iter().filter(is_one_off).any(|it| project_of(&it["Labels"]) == project) {
+            return Err(io::Error::other(
+                "Docker runs a one-off container of the project; wait for it, or stop it",
+            ));
+        }
         for (own, name) in &plan.volumes {
             let is_lost = is_anonymous(name) && !plan.containers.is_empty() && !mounts.contains(name);
             if is_lost || if_found(self.volume_path(name).await)?.is_none() {
@@ -82,6 +106,17 @@ impl DockerEngine {
         Ok(())
     }
 
+    pub async fn without_removed(&self, mut plan: AdoptedEngine) -> io::Result<AdoptedEngine> {
+        for it in std::mem::take(&mut plan.containers) {
+            plan.containers.extend(if_found(self.container(&it.name).await)?.map(|_| it));
+        }
+        for it in std::mem::take(&mut plan.services) {
+            plan.services
+                .extend(if_found(self.get(&format!("/services/{}", escape(&it.name))).await)?.map(|_| it));
+        }
+        Ok(plan)
+    }
+
     /// Swarm deletes the anonymous volumes of a task that it removes, unless another container has them.
     pub async fn hold_volumes(&self, plan: &AdoptedEngine) -> io::Result<()> {
         for name in plan.volumes.values().filter(|it| is_anonymous(it) && plan.containers.is_empty()) {
@@ -102,7 +137,18 @@ impl DockerEngine {
         self.post(&format!("/containers/{}/update", escape(container)), &policy).await
     }
 
-    async fn edit_service(&self, name: &str, edit: impl FnOnce(&mut Value)) -> io::Result<()> {
+    /// Swarm rejects an update if it has changed the service since the read.
+    async fn edit_service(&self, name: &str, edit: impl Fn(&mut Value) + Copy) -> io::Result<()> {
+        for _ in 0..MAX_UPDATE_RETRIES {
+            match self.edit_service_once(name, edit).await {
+                Err(error) if error.to_string().contains("out of sequence") => sleep(POLL_INTERVAL).await,
+                result => return result,
+            }
+        }
+        self.edit_service_once(name, edit).await
+    }
+
+    async fn edit_service_once(&self, name: &str, edit: impl FnOnce(&mut Value)) -> io::Result<()> {
         let service = self.get(&format!("/services/{}", escape(name))).await?;
         let mut spec = service["Spec"].clone();
         edit(&mut spec);

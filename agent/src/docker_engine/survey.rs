@@ -1,12 +1,13 @@
 //! Finds out whether host paths exist, and which containers of other engines write to them. It changes nothing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
 use serde_json::Value;
 use swarm_errors::if_found;
+use swarm_model::DockerObjects;
 use swarm_proto::v1::HostSurvey;
 use swarm_proto::v1::host_survey::Writer;
 
@@ -18,6 +19,16 @@ const PODMAN_SOCKET: &str = "/run/podman/podman.sock";
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(4);
 
 impl DockerEngine {
+    pub async fn objects(&self) -> DockerObjects {
+        let volumes = self.volumes_with_data().await.unwrap_or_default();
+        let running = self.get("/containers/json").await.unwrap_or_default();
+        let projects = BTreeSet::from_iter(items(&running).iter().map(|it| project_of(&it["Labels"])));
+        DockerObjects {
+            volumes,
+            projects: projects.into_iter().filter(|it| !it.is_empty()).map(str::to_owned).collect(),
+        }
+    }
+
     pub async fn survey(&self, project: &str, paths: Vec<String>) -> io::Result<HostSurvey> {
         let has_data = |path: &String| fs::read_dir(path).map_or(true, |mut it| it.next().is_some());
         let existing = paths.into_iter().filter(|it| Path::new(it).exists());
@@ -43,11 +54,22 @@ impl DockerEngine {
     }
 
     async fn find_writers(&self, project: &str, survey: &mut HostSurvey) -> io::Result<()> {
-        let containers = self.get("/containers/json?all=1").await?;
+        let (containers, volumes) = match self.get("/containers/json?all=1").await {
+            Err(error) if error.kind() == io::ErrorKind::NotConnected && self.socket.is_none() => {
+                let root = super::volumes::configured_root().ok_or(error)?;
+                (blocking(move || Ok(super::stored_containers::read(&root))).await?, Value::Null)
+            }
+            listed => (listed?, self.get("/volumes").await?),
+        };
         survey.has_project |= items(&containers).iter().any(|it| project_of(&it["Labels"]) == project);
-        let (volumes, paths) = (self.get("/volumes").await?, Vec::from_iter(survey.paths.keys().cloned()));
+        let (stored, paths) =
+            (volumes.is_null().then(|| containers.clone()), Vec::from_iter(survey.paths.keys().cloned()));
         for mut writer in blocking(move || Ok(overlapping_mounts(&containers, &volumes, &paths))).await? {
-            let Some(details) = if_found(self.container(&writer.container).await)? else { continue };
+            let details = match &stored {
+                Some(all) => items(all).iter().find(|it| it["Id"] == writer.container).cloned(),
+                None => if_found(self.container(&writer.container).await)?,
+            };
+            let Some(details) = details else { continue };
             // The list shows an ID if the image's tag has moved.
             text(&details["Config"]["Image"]).clone_into(&mut writer.image);
             text(&details["Name"]).trim_start_matches('/').clone_into(&mut writer.container);

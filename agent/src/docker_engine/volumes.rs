@@ -1,5 +1,6 @@
 //! The directories of Docker's volumes. Only [`DockerEngine::swap_volumes`] changes their data.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -12,6 +13,8 @@ use super::{DockerEngine, blocking, escape, text};
 
 /// The name of a finished copy beside a volume's data.
 pub const COPY_NAME: &str = "_data.from-swarm";
+/// An empty file beside a volume's data, created when that was copied into the cluster.
+pub const COPY_TIME_NAME: &str = "_data.adopted";
 const DATA_ROOTS: [&str; 2] = ["/var/lib/docker", "/var/snap/docker/common/var-lib-docker"];
 
 pub(super) fn has_entries(directory: &Path) -> bool {
@@ -22,7 +25,30 @@ pub(super) fn is_anonymous(name: &str) -> bool {
     name.len() == 64 && name.bytes().all(|it| it.is_ascii_hexdigit())
 }
 
-fn configured_root() -> Option<PathBuf> {
+fn has_changed_since_copy(data: PathBuf) -> io::Result<bool> {
+    let Some(mark) = if_found(data.with_file_name(COPY_TIME_NAME).metadata())? else {
+        return Ok(has_entries(&data));
+    };
+    // Docker sets the owner of the top directory even for a container that never starts.
+    if data.metadata()?.modified()? > mark.modified()? {
+        return Ok(true);
+    }
+    let mut directories = vec![data];
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(directory)? {
+            let path = entry?.path();
+            match if_found(path.symlink_metadata())? {
+                Some(it) if (it.ctime(), it.ctime_nsec()) <= (mark.mtime(), mark.mtime_nsec()) => {
+                    directories.extend(it.is_dir().then_some(path))
+                }
+                Some(_) | None => return Ok(true),
+            }
+        }
+    }
+    Ok(false)
+}
+
+pub(super) fn configured_root() -> Option<PathBuf> {
     let settings =
         fs::read("/etc/docker/daemon.json").ok().and_then(|it| serde_json::from_slice::<Value>(&it).ok());
     let stated = settings.as_ref().and_then(|it| it["data-root"].as_str());
@@ -73,6 +99,18 @@ impl DockerEngine {
             return Err(io::Error::other(format!("Docker's volume {name} is not a local directory")));
         }
         Ok(text(&volume["Mountpoint"]).into())
+    }
+
+    pub async fn check_unchanged(&self, plan: &AdoptedEngine) -> io::Result<()> {
+        for name in plan.volumes.values() {
+            let data = self.volume_path(name).await?;
+            if blocking(move || has_changed_since_copy(data)).await? {
+                return Err(io::Error::other(format!(
+                    "Docker's volume {name} has changed since the adoption"
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Renames each volume's data, and puts its finished copy in that place. It can be repeated after a crash.

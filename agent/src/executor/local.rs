@@ -189,7 +189,7 @@ impl LocalExecutor {
         node.task_tracker.spawn(vital_task(leases::renew_leases(Arc::clone(&containers))));
         node.task_tracker.spawn(vital_task(state_writer::run_writer(Arc::clone(&node))));
         node.task_tracker.spawn(vital_task(storage::report_sizes(Arc::clone(&storage))));
-        node.task_tracker.spawn(vital_task(storage::report_docker_volumes(Arc::clone(&node))));
+        node.task_tracker.spawn(vital_task(storage::report_docker(Arc::clone(&node))));
         node.task_tracker.spawn(vital_task(storage::sweep_trash(Arc::clone(&storage))));
         node.task_tracker.spawn(vital_task(disk_probe::monitor_disks(Arc::clone(&node))));
         node.task_tracker.spawn(vital_task(disk_watch::watch_free_space(Arc::clone(&node))));

@@ -23,7 +23,7 @@ use tonic::Status;
 
 use super::volume::send_result;
 use super::{StreamContext, StreamHalves, TaskReply, TaskRequest, send_message};
-use crate::docker_engine::volumes::COPY_NAME;
+use crate::docker_engine::volumes::{COPY_NAME, COPY_TIME_NAME};
 use crate::docker_engine::{DockerEngine, blocking};
 use crate::executor::Executor;
 use crate::volumes::{LockPurpose, RESERVED_FREE_BYTES, create_volumes_directory};
@@ -68,7 +68,9 @@ async fn perform(
         }
         Action::Survey(request) => {
             let survey = engine.survey(project, request.paths).await?;
-            node.managers.reports.set_docker_volumes(survey.volumes.clone());
+            if survey.error.is_empty() && (survey.has_project || !survey.volumes.is_empty()) {
+                node.managers.reports.set_docker(engine.objects().await);
+            }
             send_output(&halves.1, &survey.encode_to_vec()).await
         }
         Action::Inspect(request) => {
@@ -87,12 +89,14 @@ async fn perform(
         Action::Check(plan) => engine.check(project, &plan).await,
         Action::HoldVolumes(plan) => engine.hold_volumes(&plan).await,
         Action::Stop(plan) => {
-            engine.stop(project, &plan).await?;
+            engine.stop(project, &engine.without_removed(plan).await?).await?;
+            node.managers.reports.set_docker(engine.objects().await);
             node.managers.reports.rescan_ports().await;
             Ok(())
         }
         Action::SwapVolumes(plan) => engine.swap_volumes(&plan).await,
-        Action::Start(plan) => engine.start(&plan).await,
+        Action::Start(plan) => engine.start(&engine.without_removed(plan).await?).await,
+        Action::CheckUnchanged(plan) => engine.check_unchanged(&plan).await,
     }
 }
 
@@ -156,7 +160,7 @@ fn copy_directory(
     }
     let (source, directory, name) = if request.is_to_docker {
         store.check_identity(name)?;
-        ignore_not_found(swarm_remove::remove_tree(&beside.join(COPY_NAME)))?;
+        ignore_not_found(swarm_remove::remove_tree(beside.join(COPY_NAME)))?;
         (&*own, beside, COPY_NAME)
     } else if own.exists() {
         return Err(io::Error::other(format!("{} already exists", own.display())));
@@ -176,6 +180,9 @@ fn copy_directory(
     let result =
         copy.and_then(|copy| run_rounds(copy, control)).map_err(|error| io::Error::other(chain(&error)));
     store.notify_changed();
+    if result.is_ok() && !request.is_to_docker {
+        std::fs::File::create(beside.join(COPY_TIME_NAME))?;
+    }
     result.and(remove_stale_copies(directory, |it| it != incoming_dir_name(name, "0")).map(drop))
 }
 

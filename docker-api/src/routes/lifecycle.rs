@@ -53,7 +53,7 @@ pub async fn try_edit_service(
     change: impl Fn(&mut v1::ServiceSpec) -> Result<()>,
 ) -> Result<(v1::ServiceSpec, u64)> {
     let change = move |mut spec| std::future::ready(change(&mut spec).map(|()| spec));
-    let edited = control::try_edit(cluster, cluster.service(id).await?, false, change).await?;
+    let edited = Box::pin(control::try_edit(cluster, cluster.service(id).await?, false, change)).await?;
     Ok((edited.before, edited.service.meta.unwrap_or_default().version))
 }
 
@@ -67,7 +67,7 @@ pub async fn start(call: ApiCall) -> Result {
         return empty(StatusCode::NOT_MODIFIED);
     }
     if container.is_of_compose() {
-        replicas::start(call.cluster(), &container).await?;
+        Box::pin(replicas::start(call.cluster(), &container)).await?;
         return empty(StatusCode::NO_CONTENT);
     }
     if !container.is_standalone() {
@@ -223,7 +223,7 @@ async fn terminate(cluster: &Cluster, container: &Container, options: StopOption
     } else if container.is_of_compose() {
         let options = if grace.is_zero() { StopOptions { signal: "KILL", grace } } else { options };
         options.send(cluster, container).await?;
-        replicas::stop(cluster, container).await?;
+        Box::pin(replicas::stop(cluster, container)).await?;
     } else if !grace.is_zero() {
         match send_signal(cluster, container, options.signal).await {
             // An older agent needs the signal's name.
@@ -261,9 +261,13 @@ pub async fn stop(call: ApiCall) -> Result {
 pub async fn restart(call: ApiCall) -> Result {
     let container = Container::find(call.cluster(), &call.id).await?;
     if !container.state().is_up() {
-        return start(call).await;
+        return Box::pin(start(call)).await;
     }
     let policy = container.spec.restart.unwrap_or_default();
+    if !policy.in_place && container.is_of_compose() {
+        Box::pin(terminate(call.cluster(), &container, StopOptions::from_query(&call, &container)?)).await?;
+        return Box::pin(start(call)).await;
+    }
     if !policy.in_place {
         if policy.condition() != v1::restart_policy::Condition::Any || policy.max_attempts != 0 {
             return Err(Error::conflict(
@@ -271,7 +275,7 @@ pub async fn restart(call: ApiCall) -> Result {
                  `docker service update --force`",
             ));
         }
-        return stop(call).await;
+        return Box::pin(stop(call)).await;
     }
     let mut watch = Watch::open(call.cluster(), &container.service.id).await?;
     let options = StopOptions::from_query(&call, &container)?;
@@ -319,7 +323,7 @@ pub async fn remove(call: ApiCall) -> Result {
         // Docker's client removes several containers at once, and each removal depends on the replicas that are left.
         let _lock = REPLICA_REMOVAL.lock().await;
         let service = Arc::new(call.cluster().service(&container.service.id).await?);
-        replicas::remove(call.cluster(), &Container { service, ..container }).await?;
+        Box::pin(replicas::remove(call.cluster(), &Container { service, ..container })).await?;
     } else if container.is_standalone() {
         none_if_not_found(remove_after_logs(call.cluster(), call.sessions(), container.id()).await)?;
         if call.query_flag("v") {

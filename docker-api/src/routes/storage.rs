@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use swarm_client::standalone::service_label;
-use swarm_model::Stack;
+use swarm_model::{Stack, SystemFields};
 use swarm_proto::v1;
 use swarm_proto::v1::mount::Kind;
 
@@ -38,7 +38,10 @@ pub async fn prepare_container(cluster: &Cluster, spec: &mut v1::ServiceSpec) ->
         reject_stack(cluster, project).await?;
     }
     let has_host_path = container.mounts.iter().any(|mount| host_path(mount).is_some());
-    let client_node = if has_host_path { client_node(cluster).await? } else { None };
+    let has_data = has_host_path || !volume_names(task).is_empty();
+    let home = if has_data { client_node(cluster).await? } else { None };
+    spec.labels.set_home_node(home.as_ref());
+    let client_node = home.filter(|_| has_host_path);
     place(task, client_node.as_deref())?;
     match client_node {
         Some(node) => require_volumes_on(cluster, task, &node).await,

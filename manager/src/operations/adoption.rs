@@ -46,6 +46,14 @@ fn if_found<T>(result: Result<T>) -> Result<Option<T>> {
     }
 }
 
+fn check_objects(engine: v1::AdoptedEngine) -> Action {
+    Action::Check(v1::AdoptedEngine { writers: Vec::new(), ..engine })
+}
+
+fn check_volumes(engine: v1::AdoptedEngine) -> Action {
+    Action::Check(v1::AdoptedEngine { volumes: engine.volumes, ..Default::default() })
+}
+
 impl Operations {
     pub async fn start_adoption(
         &self,
@@ -63,6 +71,22 @@ impl Operations {
         let started =
             self.command(by, ChangeAdoption { stack, step: AdoptionStep::Start { request, plan } }).await;
         started.inspect_err(|_| drop(self.adoptions.lock().remove(&request)))
+    }
+
+    /// Fails if Docker could not start the project, or if it has writes that the copy would replace.
+    pub async fn check_undo(&self, stack: &str, copies_back: bool) -> Result {
+        let record = self.query(&Principal::Manager, GetSecrets).await?.adoptions.get(stack).cloned();
+        let Some(record) = record.filter(|it| it.phase == AdoptionPhase::Adopted) else { return Ok(()) };
+        let run = Run { operations: self, stack, record, deployment: None, copies: Vec::new() };
+        run.on_engines(check_objects).await?;
+        if !copies_back {
+            return Ok(());
+        }
+        run.on_engines(Action::CheckUnchanged).await.map_err(|error| {
+            failure(format!(
+                "{error}. To continue with Docker's data, add --no-copy-back; with the cluster's, add --force"
+            ))
+        })
     }
 
     pub async fn continue_adoption(&self, stack: &str, request: u64) -> Result {
@@ -113,7 +137,9 @@ impl Run<'_> {
             }
             AdoptionPhase::AwaitingTasks => self.await_ready().await,
             AdoptionPhase::CopyingBack => {
-                self.on_engines(Action::Check).await?;
+                // An operator's request has had the full check, or has waived it.
+                self.on_engines(if self.record.failure.is_empty() { check_volumes } else { check_objects })
+                    .await?;
                 self.start_copies().await
             }
             AdoptionPhase::StoppingTasks => {
@@ -142,13 +168,23 @@ impl Run<'_> {
         self.deployment.as_ref().ok_or_else(|| failure("the leader has changed or was restarted"))
     }
 
-    /// Waits for all nodes even after a failure, so that no action overlaps with the one that reverses it.
+    /// Waits for all nodes even after a failure, so that no action overlaps with the one that reverses it. A Swarm's manager
+    /// comes first, because the other nodes wait for its changes.
     async fn on_engines(&self, action: fn(v1::AdoptedEngine) -> Action) -> Result {
-        let requests = self.record.plan.engines.iter().map(|engine| async move {
-            let request = docker_request(self.stack, action(engine.into()));
-            self.operations.open_node_stream(engine.node, request).await?.output().await.map(drop)
-        });
-        join_all(requests).await.into_iter().collect()
+        let includes_idle = self.record.phase == AdoptionPhase::StoppingDocker;
+        for is_worker in [false, true] {
+            let mut requests = Vec::new();
+            for engine in &self.record.plan.engines {
+                if engine.services.is_empty() == is_worker && (includes_idle || !engine.is_idle()) {
+                    let request = docker_request(self.stack, action(engine.into()));
+                    requests.push(async move {
+                        self.operations.open_node_stream(engine.node, request).await?.output().await.map(drop)
+                    });
+                }
+            }
+            join_all(requests).await.into_iter().collect::<Result>()?;
+        }
+        Ok(())
     }
 
     /// Pulls each image on the nodes that may need it. A failed pull is left to the task, which reports it.

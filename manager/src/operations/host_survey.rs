@@ -55,6 +55,13 @@ fn has_mount(spec: &ServiceSpec, paths: &HostPaths, new: &HostMount<'_>) -> bool
     host_mounts(spec, paths).iter().any(|it| it.path == new.path && it.mount.read_only <= new.mount.read_only)
 }
 
+fn is_conflict(error: &ApiError) -> bool {
+    match error {
+        ApiError::ForObject { source, .. } => is_conflict(source),
+        other => matches!(other, ApiError::AlreadyExists { .. } | ApiError::ProxyPortInUse { .. }),
+    }
+}
+
 impl Operations {
     /// Adds the nodes that have the new host paths to the deployment, and returns warnings.
     pub(super) async fn survey_for_stack(
@@ -113,18 +120,22 @@ impl Operations {
         spec: &ServiceSpec,
     ) -> Result<Vec<String>, OperationError> {
         let own = &spec.task.container.mounts;
-        if !own.iter().any(Mount::holds_data)
+        if spec.stopped
+            || !own.iter().any(Mount::holds_data)
             || self
                 .query(by, GetService(spec.name.clone()))
                 .await
-                .is_ok_and(|it| it.service.spec.task.container.mounts == *own)
+                .is_ok_and(|it| !it.service.spec.stopped && it.service.spec.task.container.mounts == *own)
         {
             return Ok(Vec::new());
         }
         let (paths, services) = (self.host_paths(by).await?, self.query(by, ListServices).await?);
         let mut mounts = host_mounts(spec, &paths);
         mounts.retain(|new| {
-            !new.mount.read_only && !services.iter().any(|it| has_mount(&it.service.spec, &paths, new))
+            !new.mount.read_only
+                && !services
+                    .iter()
+                    .any(|it| !it.service.spec.stopped && has_mount(&it.service.spec, &paths, new))
         });
         if mounts.is_empty() {
             return Ok(Vec::new());
@@ -172,12 +183,7 @@ impl Operations {
         specs: &[ServiceSpec],
         attempt: impl Fn() -> F,
     ) -> Result<T, OperationError> {
-        let is_rejected = |it: &Result<T, OperationError>| {
-            matches!(
-                it,
-                Err(OperationError::Api(ApiError::AlreadyExists { .. } | ApiError::ProxyPortInUse { .. }))
-            )
-        };
+        let is_rejected = |it: &Result<T, OperationError>| matches!(it, Err(OperationError::Api(error)) if is_conflict(error));
         let mut result = attempt().await;
         if !is_rejected(&result) || specs.iter().all(|it| it.ports.is_empty() && it.routes.is_empty()) {
             return result;

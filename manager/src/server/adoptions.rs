@@ -64,6 +64,9 @@ impl Adoptions for Operations {
 
     async fn undo(&self, request: Request<v1::UndoAdoptionRequest>) -> Reply<v1::ListAdoptionsResponse> {
         let (by, request) = split_principal(request)?;
+        if !request.force {
+            self.check_undo(&request.name, !request.discards_changes).await?;
+        }
         let step = AdoptionStep::Undo { request: rand::random(), copies_back: !request.discards_changes };
         self.command(by, ChangeAdoption { stack: request.name, step }).await?;
         list_adoptions(self).await

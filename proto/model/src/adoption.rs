@@ -58,6 +58,18 @@ pub struct AdoptedEngine {
     pub services: Vec<AdoptedService>,
     /// Docker's names of the copied volumes, by their names in the cluster.
     pub volumes: BTreeMap<String, String>,
+    /// The IDs of the running containers with data. If one is replaced before the switch, the plan is outdated.
+    pub writers: Vec<String>,
+}
+
+impl AdoptedEngine {
+    /// Whether the node is only in the plan because Swarm may run tasks there.
+    pub fn is_idle(&self) -> bool {
+        self.containers.is_empty()
+            && self.services.is_empty()
+            && self.volumes.is_empty()
+            && self.writers.is_empty()
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -153,4 +165,13 @@ impl AdoptionPhase {
             Self::Returned => "the project is in Docker",
         }
     }
+}
+
+/// What Docker has on a node.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DockerObjects {
+    /// The named volumes with data.
+    pub volumes: Vec<String>,
+    /// The Compose projects and stacks with a running container.
+    pub projects: Vec<String>,
 }

@@ -87,7 +87,9 @@ mod volume;
 mod volume_hold;
 mod volume_host_path;
 
-pub use adoption::{AdoptedContainer, AdoptedEngine, AdoptedService, Adoption, AdoptionPhase, AdoptionPlan};
+pub use adoption::{
+    AdoptedContainer, AdoptedEngine, AdoptedService, Adoption, AdoptionPhase, AdoptionPlan, DockerObjects,
+};
 pub use autoscale::Autoscale;
 pub use backup::{
     BackupCommand, BackupFailure, BackupLocation, BackupSchedule, FirstBackup, check_age_recipients,

@@ -74,8 +74,7 @@ pub enum AgentMessage {
     Certificate(CertificateReport),
     /// The names of the host programs that listen on the node's ports. Sent at session start and on every change.
     HostListeners(BTreeMap<HostPort, String>),
-    /// The named volumes with data that Docker has on this node.
-    DockerVolumes(Vec<String>),
+    Docker(crate::DockerObjects),
     /// The probed hosts that responded.
     HostsReachable(Vec<NodeId>),
     /// The probed hosts that did not respond within [`HostProbe::TIMEOUT`]. They may still respond later.

@@ -48,6 +48,8 @@ fields! {
     docker_container, set_docker_container: Option<DockerContainer> = "swarm.docker-container";
     /// Whether a container needs a node for its files, but has not been started.
     is_held, set_held: bool = "swarm.docker-container.held";
+    /// The ID of the node of the `docker run` command, which the container's new volumes prefer.
+    home_node, set_home_node: Option<&String> = "swarm.home-node";
     /// See [`crate::standalone::is_on_bridge`].
     bridge, set_bridge: Option<BridgeState> = "swarm.docker-bridge";
     /// The name of the service's preview. Nodes keep no log history and no access log for a preview.

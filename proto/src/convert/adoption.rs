@@ -10,7 +10,7 @@ enums! {
 messages! {
     Adoption { plan, phase, request, since, failure, obstacle, copies_back, stopped_services }
     AdoptionPlan { engines, running, timeout as timeout_micros }
-    AdoptedEngine { node, containers, services, volumes }
+    AdoptedEngine { node, containers, services, volumes, writers }
     AdoptedContainer { name, restart_policy, max_retries, was_running, depth, is_awaited }
     AdoptedService { name, was_running, data_node, anonymous_volumes }
 }

@@ -32,7 +32,7 @@ pub struct AdoptArgs {
     /// First remove the cluster's stack of this name, and move the volumes that Docker also has to the trash
     #[arg(long, conflicts_with_all = ["undo", "forget"])]
     pub replace: bool,
-    /// Continue in spite of the risks that the plan lists
+    /// Continue in spite of the risks that the plan lists; with --undo, in spite of changes in Docker
     #[arg(long)]
     pub force: bool,
     /// Return to Docker if the services are not ready this long after their start

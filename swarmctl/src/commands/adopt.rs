@@ -4,6 +4,7 @@ mod bring;
 mod compose_file;
 mod differences;
 mod inventory;
+mod objects;
 mod plan;
 mod source;
 mod storage;
@@ -11,7 +12,7 @@ mod storage;
 use std::io::IsTerminal;
 use std::time::Duration;
 
-use swarm_model::{Adoption, AdoptionPhase};
+use swarm_model::{Adoption, AdoptionPhase, SystemFields};
 use swarm_proto::v1;
 
 use crate::cli::{AdoptArgs, DeployArgs};
@@ -23,8 +24,10 @@ use crate::deploy::project_paths::fallback;
 use crate::deploy::{apply, project};
 use crate::display::prompt::{self, Echo};
 use crate::failure::{Failure, FailureCode, Result};
+use inventory::{Inventory, text};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const CRASH_CHECK_DELAY: Duration = Duration::from_secs(2);
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long the command waits for a step that the leader keeps retrying.
 const OBSTACLE_TIMEOUT: Duration = Duration::from_mins(1);
@@ -57,13 +60,17 @@ pub async fn run(client: &Client, mut args: AdoptArgs) -> Result<()> {
             return Err(failure
                 .hint(format!("swarmctl up; or to adopt it again, first: swarmctl adopt --forget {name}")));
         }
+        if read_docker(client, &name, Vec::new()).await.is_ok_and(|it| is_running(&it, &earlier)) {
+            return Err(Failure::failed(format!("{name} was already adopted, but Docker runs it too"))
+                .hint("stop it in Docker; see: swarmctl status"));
+        }
         return report(&name, Some(earlier), AdoptionPhase::Adopted);
     }
     adopt(client, &name, args).await
 }
 
 async fn adopt(client: &Client, name: &str, args: AdoptArgs) -> Result<()> {
-    let mut source = source::Source::read(client, name, &args).await?;
+    let source = source::Source::read(client, name, &args).await?;
     let plan = plan::Plan::new(&source, &args);
     plan.print(&source);
     plan.check(args.force)?;
@@ -71,7 +78,16 @@ async fn adopt(client: &Client, name: &str, args: AdoptArgs) -> Result<()> {
         return Ok(());
     }
     confirm(args.yes).await?;
-    bring::bring_objects(client, &plan, &mut source).await?;
+    let has_stack = source.cluster.has_stack;
+    switch(client, name, &plan, source).await.inspect_err(|_| {
+        if has_stack || !plan.replaced_volumes.is_empty() {
+            eprintln!("note: to restore what --replace has removed, see swarmctl volume undo --help, then run swarmctl up");
+        }
+    })
+}
+
+async fn switch(client: &Client, name: &str, plan: &plan::Plan, mut source: source::Source) -> Result<()> {
+    bring::bring_objects(client, plan, &mut source).await?;
     let deploy = DeployArgs { stack_args: source.stack_args, ..DeployArgs::default() };
     let mut prepared = prepare(client, &deploy.stack_args, &[], BuildPurpose::Deployment, false).await?;
     prepared.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
@@ -96,6 +112,9 @@ async fn undo(client: &Client, name: &str, args: &AdoptArgs) -> Result<()> {
         eprintln!("{name} is already back in Docker");
         return Ok(());
     }
+    if !args.force && before.phase == AdoptionPhase::Adopted {
+        check_swarm_images(client, name).await?;
+    }
     let volumes = Vec::from_iter(before.plan.volumes().map(|it| it.1.as_str())).join(", ");
     eprintln!(
         "removing stack {name}, and starting it in Docker with the images and settings that it had there"
@@ -106,7 +125,7 @@ async fn undo(client: &Client, name: &str, args: &AdoptArgs) -> Result<()> {
             eprintln!("  the newer data of {volumes} moves to the trash; bind mounts keep theirs")
         }
         (false, false) => eprintln!(
-            "  copying back {volumes}; Docker's older data stays beside each, in _data.before-undo-TIME"
+            "  copying back {volumes}; Docker's present data stays beside each, in _data.before-undo-TIME"
         ),
     }
     for service in
@@ -115,17 +134,78 @@ async fn undo(client: &Client, name: &str, args: &AdoptArgs) -> Result<()> {
         eprintln!("  {} gets a constraint for the node with its data", service.name);
     }
     let is_new = |it: &&v1::Volume| {
-        it.directory.is_none() && !it.removed && before.plan.volumes().all(|known| *known.1 != it.name)
+        it.labels.host_path_kind().is_none()
+            && !it.removed
+            && before.plan.volumes().all(|known| *known.1 != it.name)
     };
     for volume in super::stack::removal::volumes_of(client, name).await?.iter().filter(is_new) {
         eprintln!("warning: volume {} did not come from Docker, and stays in the cluster", volume.name);
     }
+    if before.plan.running.is_empty() {
+        eprintln!("warning: {name} was stopped in Docker, so it is down until you start it there");
+    }
     confirm(args.yes).await?;
     client
         .adoptions()
-        .undo(v1::UndoAdoptionRequest { name: name.to_owned(), discards_changes: args.no_copy_back })
+        .undo(v1::UndoAdoptionRequest {
+            name: name.to_owned(),
+            discards_changes: args.no_copy_back,
+            force: args.force,
+        })
         .await?;
-    report(name, follow(client, name).await?, AdoptionPhase::Returned)
+    report(name, follow(client, name).await?, AdoptionPhase::Returned)?;
+    tokio::time::sleep(CRASH_CHECK_DELAY).await;
+    let docker = read_docker(client, name, Vec::new()).await?;
+    let started = || before.plan.engines.iter().flat_map(|it| &it.containers).filter(|it| it.was_running);
+    if let Some(failed) =
+        docker.containers().find(|it| !it.is_working() && started().any(|own| own.name == it.name()))
+    {
+        return Err(Failure::failed(format!(
+            "Docker's container {} has failed after its start",
+            failed.name()
+        ))
+        .hint(format!("on {}: docker logs {}", failed.engine.host, failed.name())));
+    }
+    if !is_running(&docker, &before) {
+        eprintln!(
+            "warning: {name} IS NOT RUNNING; start it with docker compose up -d, or docker stack deploy"
+        );
+    }
+    Ok(())
+}
+
+async fn read_docker(client: &Client, name: &str, images: Vec<String>) -> Result<Inventory> {
+    Inventory::read(
+        client,
+        v1::InspectDockerRequest { project: name.to_owned(), images, ..Default::default() },
+        None,
+    )
+    .await
+}
+
+fn is_running(docker: &Inventory, record: &Adoption) -> bool {
+    docker
+        .containers()
+        .any(|it| it.is_running() && record.plan.engines.iter().any(|own| own.node == it.engine.id))
+}
+
+/// No container keeps the image of a stopped Swarm service from a prune. One without a digest is in no known registry.
+async fn check_swarm_images(client: &Client, name: &str) -> Result<()> {
+    let docker = read_docker(client, name, Vec::new()).await?;
+    let images = docker
+        .swarm_services()
+        .into_values()
+        .map(|it| text(&it["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"]).to_owned());
+    let images = Vec::from_iter(images.filter(|it| !it.contains('@')));
+    if images.is_empty() {
+        return Ok(());
+    }
+    let docker = read_docker(client, name, images.clone()).await?;
+    match images.iter().find(|name| docker.engines.iter().all(|it| it.image(name).is_none())) {
+        Some(image) => Err(Failure::failed(format!("Docker's image {image} was removed"))
+            .hint("build or pull it in Docker, or add --force")),
+        None => Ok(()),
+    }
 }
 
 async fn confirm(is_confirmed: bool) -> Result<()> {

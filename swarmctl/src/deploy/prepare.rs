@@ -83,7 +83,7 @@ pub async fn prepare(
     request::scale(&mut stack, &stack_args.scale)?;
     stack.apply_container_defaults();
     if stack_args.project.mode.starts_containers {
-        stack.apply_exact_defaults().map_err(super::project::to_failure)?;
+        stack.apply_exact_defaults(&project.project_name).map_err(super::project::to_failure)?;
     }
     up_options::apply(client, stack_args, &project, &mut stack).await?;
     older_managers::adapt_stack(client, &mut stack).await?;

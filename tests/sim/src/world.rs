@@ -26,7 +26,10 @@ use crate::memory_reports::MemoryReports;
 use crate::workload::Workload;
 
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "most events are for managers, so a box would only add allocations")]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "most events are for managers, so a box would only add allocations"
+)]
 pub enum SimEvent {
     /// The event is dropped if the manager's process has changed.
     ManagerEvent {

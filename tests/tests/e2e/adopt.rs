@@ -120,7 +120,9 @@ fn up_does_no_harm_beside_docker_and_adopt_moves_a_project_in_and_back() {
         cluster.ctl_ok("exec shop_db sh -c 'cat /anonymous/row; stat -c %u:%g /data /data/row'"),
         "old\n7:8\n7:8\n"
     );
-    assert!(cluster.running("shop_idle").is_empty() && !cluster.ctl_ok("status").contains("Docker"));
+    assert!(
+        !cluster.ctl_ok("service ls").contains("shop_idle") && !cluster.ctl_ok("status").contains("Docker")
+    );
     server.ctl("shop", "up").assert_exit(0, "up to date");
 
     cluster.ctl_ok("exec shop_db sh -c 'echo new | tee /data/row >/anonymous/row'");
@@ -162,6 +164,39 @@ fn a_failed_adoption_returns_with_the_writes_that_its_tasks_have_accepted() {
 }
 
 #[test]
+fn changes_in_docker_after_an_adoption_are_reported_and_never_overwritten_silently() {
+    let server = Server::start(1).with_project();
+    let ctl = |line, code, text| server.ctl("shop", line).assert_exit(code, text);
+    server.docker("pause shop-db-1");
+    ctl("adopt", 1, "paused or unhealthy in Docker");
+    server.docker("unpause shop-db-1");
+    let other = PROJECT.replace("['8080:80']", "['127.0.0.1:8080:80']\n    user: '5'");
+    server.cluster.write("shop/other.yaml", other);
+    ["change its user", "on other addresses"].into_iter().for_each(|it| ctl("adopt -f other.yaml", 1, it));
+    server.cluster.run_on(1, "iptables-legacy -P FORWARD DROP");
+    server.cluster.wait_text(1, "status", 1, "iptables-legacy");
+    ctl("adopt", 1, "drops forwarded packets");
+    server.cluster.run_on(1, "iptables-legacy -P FORWARD ACCEPT");
+    server.cluster.wait_text(1, "status", 0, "All is well");
+    ctl("adopt", 0, "has moved");
+    server.docker("network rm shop_default");
+    ctl("adopt --undo", 1, "network shop_default was removed");
+    server.compose("up --detach idle");
+    ctl("adopt", 1, "Docker runs it too");
+    server.cluster.wait_text(1, "status", 1, "also runs in Docker");
+
+    server.cluster.ctl_ok("exec shop_db sh -c 'echo cluster >/data/row'");
+    ctl("service stop shop_db", 0, "shop_db");
+    server.compose("up --detach --force-recreate");
+    ctl("service start shop_db", 1, "would corrupt");
+    ctl("adopt --undo", 1, "shop_data has changed since the adoption");
+    server.compose("--profile idle down");
+    ctl("adopt --undo --force", 0, "IS NOT RUNNING");
+    server.compose("up --detach");
+    assert_eq!(server.compose("exec db cat /data/row"), "cluster");
+}
+
+#[test]
 fn an_adoption_finishes_after_its_command_or_its_daemon_was_killed() {
     interrupt(&[(0, 1), (1, 0)]);
 }
@@ -198,7 +233,7 @@ services:
   db:
     image: busybox:1
     init: true
-    command: [httpd, -f, -h, /data]
+    command: [sh, -c, 'exec httpd -f -h /data']
     ports: [{published: 8080, target: 80, mode: host}]
     volumes: ['data:/data', /anonymous]
     secrets: [{source: key, target: password}]

@@ -8,7 +8,7 @@ const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
 #[test]
 fn exact_mode_gives_the_recorded_answers_of_docker_compose() {
-    replay(&["--seeds", "1,56,175"]);
+    replay(&["--seeds", "1,56,175,12516,17922"]);
 }
 
 #[test]
@@ -20,7 +20,7 @@ fn exact_mode_gives_all_recorded_answers_of_docker_compose() {
 fn replay(selection: &[&str]) {
     require_root();
     let mut replay = Command::new(format!("{ROOT}/tools/test-differential"));
-    replay.args(["--replay", "--nodes", "1", "--bin"]).arg(binary("swarmctl").parent().unwrap());
+    replay.args(["--replay", "--bin"]).arg(binary("swarmctl").parent().unwrap());
     Output::of(replay.args(selection)).assert_code(0);
 }
 

@@ -98,7 +98,30 @@ pub fn dropping_chains(socket: &mut Socket, interfaces: &[&str]) -> Result<Vec<D
         };
         found.push(DroppingChain { problem, advice: format!("allow the traffic with: {commands}") });
     }
+    found.extend(dropping_legacy_chain(interfaces));
     Ok(found)
+}
+
+/// Netlink does not show the rules of `iptables-legacy`, which Docker uses on some hosts.
+fn dropping_legacy_chain(interfaces: &[&str]) -> Option<DroppingChain> {
+    std::fs::read_to_string("/proc/thread-self/net/ip_tables_names")
+        .ok()
+        .filter(|it| it.contains("filter"))?;
+    let (program, saved) = ["iptables-legacy", "iptables"].into_iter().find_map(|program| {
+        let output =
+            std::process::Command::new(format!("{program}-save")).args(["-t", "filter"]).output().ok()?;
+        Some((program, String::from_utf8_lossy(&output.stdout).into_owned()))
+    })?;
+    let matches =
+        interfaces.iter().flat_map(|name| ["-i", "-o"].map(|it| format!("{it} {}", name.replace('*', "+"))));
+    let missing = matches.filter(|it| !saved.contains(it));
+    let commands =
+        Vec::from_iter(missing.map(|it| format!("{program} -I FORWARD {it} -j ACCEPT"))).join("; ");
+    let drops = saved.contains(":FORWARD DROP") && !saved.contains("-A FORWARD -j ACCEPT");
+    (drops && !commands.is_empty()).then(|| DroppingChain {
+        problem: format!("chain FORWARD of {program} drops forwarded packets, so published ports and tasks' connections will not work"),
+        advice: format!("allow the traffic with: {commands}"),
+    })
 }
 
 /// Lists the chains of other software that deny incoming packets by default, as `FAMILY TABLE CHAIN`.

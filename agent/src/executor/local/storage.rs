@@ -124,13 +124,13 @@ pub(super) fn delete_volume(storage: Arc<Storage>, volume: String, epoch: u64, t
     storage.node.run_blocking(&storage, work, |result| Event::VolumeDeleted { volume, result });
 }
 
-/// Reports the volumes with data that Docker has on this host, until the agent stops.
-pub async fn report_docker_volumes(node: Arc<LocalNode>) {
-    const INTERVAL: std::time::Duration = std::time::Duration::from_secs(30);
+/// Reports what Docker has on this host, until the agent stops.
+pub async fn report_docker(node: Arc<LocalNode>) {
+    const INTERVAL: std::time::Duration = std::time::Duration::from_secs(10);
     let engine = crate::docker_engine::DockerEngine::new(node.config.docker_engine.clone());
     let reports = async {
         loop {
-            node.managers.reports.set_docker_volumes(engine.volumes_with_data().await.unwrap_or_default());
+            node.managers.reports.set_docker(engine.objects().await);
             tokio::time::sleep(INTERVAL).await;
         }
     };

@@ -196,7 +196,7 @@ impl Admission<'_> {
                 && !volume.removed
             {
                 return fail(format!(
-                    "volume {name} has left its directory; first run: swarmctl volume convert {name}"
+                    "volume {name} has left its directory; move it back to that node, then run: swarmctl volume convert {name}"
                 ));
             }
         }

@@ -138,6 +138,7 @@ impl Command for UpdateService {
             }));
         }
         autoscale::clamp_replicas(&mut spec, Some(&service.spec))?;
+        admission.forget_removed_slots(&mut spec, service);
         admission.choose_docker_api(&mut spec);
         admission.check_host_access(&spec, Some(service))?;
         check_follow_tag(&spec, Some(&service.spec))?;
@@ -241,8 +242,24 @@ impl Admission<'_> {
         self.assign_ports(spec, Some(service))
     }
 
+    /// A new replica may get the number of a removed one, and must not be stopped or removed in its place.
+    fn forget_removed_slots(&self, spec: &mut Arc<ServiceSpec>, current: &Service) {
+        if spec.labels.has_containers() && spec.mode.slot_count() > current.spec.mode.slot_count() {
+            let kept = self
+                .store
+                .tasks_of_service(current.id)
+                .filter(|it| it.desired != swarm_model::DesiredState::Remove);
+            let (stopped, labels) = (spec.labels.stopped_slots(), &mut Arc::make_mut(spec).labels);
+            labels.set_stopped_slots(kept.map(|it| it.slot).filter(|it| stopped.contains(it)).collect());
+            labels.set_removed_slot(None);
+        }
+    }
+
     fn assign_ports(&self, spec: &ServiceSpec, current: Option<&Service>) -> Result<Vec<PortSpec>, ApiError> {
-        if spec.is_stopped_container() || spec.is_held() {
+        // As in Docker, a stopped container holds no ports. A number that the managers chose for a service stays.
+        let has_fixed_ports = spec.labels.has_containers()
+            && spec.ports.iter().all(|it| it.published.is_some() && it.mode == PortMode::Ingress);
+        if spec.stopped && (spec.labels.docker_container().is_some() || has_fixed_ports) || spec.is_held() {
             return Ok(Vec::new());
         }
         let ports =

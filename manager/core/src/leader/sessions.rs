@@ -142,8 +142,8 @@ impl Leader {
             AgentMessage::HostListeners(programs) => {
                 self.observed.node_facts.entry(node).or_default().listening_programs = programs
             }
-            AgentMessage::DockerVolumes(names) => {
-                self.observed.node_facts.entry(node).or_default().docker_volumes = names
+            AgentMessage::Docker(objects) => {
+                self.observed.node_facts.entry(node).or_default().docker = objects
             }
             AgentMessage::Engine(engine) => self.on_description(node, engine, store),
             AgentMessage::SlowLink => self.observed.fleet.record_slow_link(node),

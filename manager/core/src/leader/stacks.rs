@@ -36,6 +36,7 @@ const MAX_DEPLOY_RESTARTS: u32 = 4;
 /// Applications often crash until their database is up.
 pub(super) const MAX_FAST_RESTARTS: u32 = 10;
 
+#[expect(clippy::large_enum_variant, reason = "returned once and never stored")]
 pub(crate) enum StackStep {
     Propose(Action),
     RollBack {

@@ -26,7 +26,7 @@ pub(crate) struct NodeFacts {
     pub supported_format: Option<u32>,
     /// The host programs that listen on ports of the node.
     pub listening_programs: BTreeMap<HostPort, String>,
-    pub docker_volumes: Vec<String>,
+    pub docker: swarm_model::DockerObjects,
     pub encryption: Option<EncryptionReport>,
     pub memory_shortage: Option<super::oom_kills::MemoryShortage>,
     /// The last health report in the current session.

@@ -29,24 +29,42 @@ pub(super) fn activities<'a>(view: &'a LeaderView<'_>) -> impl Iterator<Item = A
 }
 
 pub(super) fn obstacles<'a>(view: &'a LeaderView<'_>) -> impl Iterator<Item = Problem> + 'a {
-    view.store.adoptions().filter(|it| !it.1.obstacle.is_empty() && !view.store.is_limited()).map(
-        |(name, it)| {
-            let cause = format!("{} has failed, and is retried: {}", it.phase.description(), it.obstacle);
-            let forget = Remedy::on_any_host(format!("swarmctl adopt --forget {name}"));
-            Problem {
-                remedies: vec![
-                    forget.with_caution("only ends the retries; you must start the project yourself"),
-                ],
-                ..Problem::new(
-                    format!("adoption {name}"),
-                    subject(ObjectKind::Stack, name),
-                    "move is stuck",
-                    it.since,
-                    cause,
-                )
-            }
-        },
-    )
+    let stuck = view.store.adoptions().filter(|it| !it.1.obstacle.is_empty() && !view.store.is_limited());
+    let stuck = stuck.map(|(name, it)| {
+        let cause = format!("{} has failed, and is retried: {}", it.phase.description(), it.obstacle);
+        let forget = Remedy::on_any_host(format!("swarmctl adopt --forget {name}"));
+        Problem {
+            remedies: vec![forget.with_caution("only ends the retries; you must start the project yourself")],
+            ..Problem::new(
+                format!("adoption {name}"),
+                subject(ObjectKind::Stack, name),
+                "move is stuck",
+                it.since,
+                cause,
+            )
+        }
+    });
+    stuck.chain(second_instances(view).into_iter().filter(|it| !it.is_warning))
+}
+
+/// Finds the stacks with data that Docker runs too. Unless the stack was adopted from there, that may be intended.
+fn second_instances(view: &LeaderView<'_>) -> Vec<Problem> {
+    let (store, facts) = (view.store, view.observed.node_facts.iter());
+    let in_docker = facts.flat_map(|(node, it)| it.docker.projects.iter().map(move |name| (*node, name)));
+    let found = in_docker.filter(|it| store.stack(it.1).is_some()).filter_map(|(node, name)| {
+        let mut services = store.services().filter(|it| stack_of(&it.spec.labels) == Some(name.as_str()));
+        let since = services.find(|it| !it.spec.stopped && it.spec.keeps_data())?.created_at;
+        let (record, host) = (store.whole().adoption(name), &store.node(node)?.engine.hostname);
+        let is_adopted = record.is_some_and(|it| it.phase == AdoptionPhase::Adopted && it.plan.engines.iter().any(|it| it.node == node));
+        let cause = format!("Docker also runs {name} on {host}. The two have separate volumes, and can corrupt the data in a shared bind mount");
+        let stop = Remedy::on_any_host(format!("docker compose -p {name} stop"));
+        record.is_none_or(|it| it.phase.is_finished()).then(|| Problem {
+            is_warning: !is_adopted,
+            remedies: vec![stop.with_caution("on that node; for a Swarm stack, scale its services to 0")],
+            ..Problem::new(format!("docker project {node} {name}"), subject(ObjectKind::Stack, name), "also runs in Docker", since, cause)
+        })
+    });
+    found.collect()
 }
 
 pub(super) fn notices(view: &LeaderView<'_>, now: Timestamp) -> Vec<Problem> {
@@ -75,7 +93,7 @@ pub(super) fn notices(view: &LeaderView<'_>, now: Timestamp) -> Vec<Problem> {
         .observed
         .node_facts
         .iter()
-        .flat_map(|(node, it)| it.docker_volumes.iter().map(move |name| (node, name)));
+        .flat_map(|(node, it)| it.docker.volumes.iter().map(move |name| (node, name)));
     let left = in_docker.filter_map(|(node, name)| {
         let stack = store
             .services_mounting(name)
@@ -89,7 +107,7 @@ pub(super) fn notices(view: &LeaderView<'_>, now: Timestamp) -> Vec<Problem> {
         let remove = Remedy::on_any_host(format!("docker volume rm {name}"));
         Some(Problem {
             remedies: vec![
-                adopt.with_caution("uses Docker's data, and moves the cluster's to the trash"),
+                adopt.with_caution("only if Docker's data is the newer; moves the cluster's to the trash"),
                 remove.with_caution("on that node, if its data is outdated; deletes the data"),
             ],
             ..Problem::new(
@@ -101,5 +119,10 @@ pub(super) fn notices(view: &LeaderView<'_>, now: Timestamp) -> Vec<Problem> {
             )
         })
     });
-    failed.chain(left.take(MAX_VOLUME_NOTICES)).map(|it| Problem { is_warning: true, ..it }).collect()
+    let second = second_instances(view).into_iter().filter(|it| it.is_warning);
+    failed
+        .chain(second)
+        .chain(left.take(MAX_VOLUME_NOTICES))
+        .map(|it| Problem { is_warning: true, ..it })
+        .collect()
 }

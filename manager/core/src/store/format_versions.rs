@@ -636,7 +636,7 @@ structs! {
     PathNodes { nodes }
     Adoption { plan, phase, request, since, failure, obstacle, copies_back, stopped_services }
     AdoptionPlan { engines, running, timeout }
-    AdoptedEngine { node, containers, services, volumes }
+    AdoptedEngine { node, containers, services, volumes, writers }
     AdoptedContainer { name, restart_policy, max_retries, was_running, depth, is_awaited }
     AdoptedService { name, was_running, data_node, anonymous_volumes }
     Delivery { before, after, rollback }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use swarm_model::{NodeId, ProjectRecord, ServiceSpec, Stack};
+use swarm_model::{NodeId, ProjectRecord, ServiceSpec, Stack, SystemFields};
 
 use super::{Store, stack_of};
 
@@ -14,7 +14,7 @@ impl Store {
     }
 
     pub fn home_node(&self, spec: &ServiceSpec) -> Option<NodeId> {
-        self.project_of(spec)?.home_node
+        spec.labels.home_node().and_then(|it| it.parse().ok()).or_else(|| self.project_of(spec)?.home_node)
     }
 
     /// Returns the nodes with the host paths of the service and of all services that must share its node. Constraints

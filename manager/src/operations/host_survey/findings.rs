@@ -81,7 +81,7 @@ impl Findings {
                         (true, true) if !is_allowed => return Err(format!("{writes}, and {name} would corrupt that data. {adopt}")),
                         (true, _) => format!("{writes}, as {name} will. {adopt}"),
                         (false, true) => format!(
-                            "Docker's stopped container {container} starts again when {host} reboots, and would then write \
+                            "Docker's stopped container {container} starts again with Docker on {host}, and would then write \
                              to {path} beside {name}. Remove the container, or use: swarmctl adopt --replace {project}"
                         ),
                         (false, false) => continue,

@@ -103,10 +103,7 @@ fn decode_heartbeat(heartbeat: Heartbeat) -> Result<AgentMessage, ConvertError> 
         Heartbeat { is_link_slow: true, .. } => AgentMessage::SlowLink,
         Heartbeat { tunnel_keys: Some(list), .. } => AgentMessage::TunnelKeys(tunnel_keys(list.keys)?),
         Heartbeat { encryption: Some(report), .. } => AgentMessage::Encryption(read(report)?),
-        Heartbeat { docker_volumes: Some(list), .. } => {
-            let valid = list.names.into_iter().filter(|it| swarm_model::check_volume_name(it).is_ok());
-            AgentMessage::DockerVolumes(valid.take(AgentMessage::MAX_VOLUMES).collect())
-        }
+        Heartbeat { docker: Some(objects), .. } => AgentMessage::Docker(docker_objects(objects)),
         Heartbeat { listening: Some(list), .. } => {
             AgentMessage::HostListeners(decode_programs(list.programs)?)
         }
@@ -134,8 +131,9 @@ impl From<&AgentMessage> for wire::AgentMessage {
             AgentMessage::HostListeners(programs) => build_heartbeat(|it| {
                 it.listening = Some(wire::ListeningPrograms { programs: programs.to_wire() })
             }),
-            AgentMessage::DockerVolumes(names) => {
-                build_heartbeat(|it| it.docker_volumes = Some(wire::DockerVolumes { names: names.clone() }))
+            AgentMessage::Docker(objects) => {
+                let swarm_model::DockerObjects { volumes, projects } = objects.clone();
+                build_heartbeat(|it| it.docker = Some(wire::DockerObjects { volumes, projects }))
             }
             AgentMessage::Volumes(volumes) => {
                 build_heartbeat(|it| it.volumes = Some(encode_node_volumes(volumes)))
@@ -210,4 +208,12 @@ impl Entry<model::HostPort, String> for wire::ListeningProgram {
     fn from_entry(port: &model::HostPort, name: &String) -> Self {
         Self { protocol: port.protocol.to_wire(), port: port.published.into(), name: name.clone() }
     }
+}
+
+fn docker_objects(objects: wire::DockerObjects) -> swarm_model::DockerObjects {
+    const MAX_NAME_BYTES: usize = 255;
+    let [volumes, projects] = [objects.volumes, objects.projects].map(|names| {
+        names.into_iter().filter(|it| it.len() <= MAX_NAME_BYTES).take(AgentMessage::MAX_VOLUMES).collect()
+    });
+    swarm_model::DockerObjects { volumes, projects }
 }

@@ -11,8 +11,16 @@ use crate::yaml_node::Node;
 
 impl Stack {
     /// Call it after [`Self::apply_container_defaults`]. Fails if several replicas would have one `container_name`.
-    pub fn apply_exact_defaults(&mut self) -> Result<(), Error> {
+    pub fn apply_exact_defaults(&mut self, project: &str) -> Result<(), Error> {
         self.tasks_at_other_count.clear();
+        let volumes = self.volumes.iter_mut().filter(|it| it.1.labels.project_path().is_none());
+        let networks = self.networks.iter_mut().map(|it| ("network", &it.name, &mut it.labels));
+        for (kind, name, labels) in volumes.map(|(name, it)| ("volume", name, &mut it.labels)).chain(networks)
+        {
+            let key = name.strip_prefix(&format!("{project}_")).unwrap_or(name);
+            labels.insert(swarm_model::Stack::COMPOSE_PROJECT_LABEL.to_owned(), project.to_owned());
+            labels.insert(format!("com.docker.compose.{kind}"), key.to_owned());
+        }
         for (name, member) in &mut self.services {
             let (Some(source), spec) = (self.mount_sources.get(name), &mut member.spec) else { continue };
             record_container_name(&source.node, spec)

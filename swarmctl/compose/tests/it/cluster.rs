@@ -446,7 +446,7 @@ fn exact_mode_has_compose_s_defaults_and_keeps_explicit_settings() {
     let exact = |service: &str| {
         let mut stack = stack(service).unwrap();
         stack.apply_container_defaults();
-        stack.apply_exact_defaults().map(|()| stack.services["web"].spec.clone())
+        stack.apply_exact_defaults("app").map(|()| stack.services["web"].spec.clone())
     };
     for (service, restarts, continues) in [
         ("init: true", false, true),
@@ -463,7 +463,7 @@ fn exact_mode_has_compose_s_defaults_and_keeps_explicit_settings() {
     }
     let mut scaled = stack("container_name: web").unwrap();
     scaled.services.get_mut("web").unwrap().spec.mode = swarm_model::ServiceMode::Replicated { replicas: 2 };
-    let error = scaled.apply_exact_defaults().unwrap_err().to_string();
+    let error = scaled.apply_exact_defaults("app").unwrap_err().to_string();
     assert!(error.contains("container_name"), "{error}");
 }
 

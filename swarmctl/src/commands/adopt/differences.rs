@@ -1,9 +1,10 @@
 //! Finds where the Compose files differ from what Docker runs, and what would keep the services from working.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use swarm_compose::cluster::short_image_name;
-use swarm_model::ServiceSpec;
+use swarm_model::{ContainerSpec, PortMode, ServiceSpec};
 use swarm_proto::v1;
 
 use super::inventory::{Container, entries, items, text};
@@ -24,6 +25,13 @@ impl Plan {
         self.check_placement(source, spec, &containers);
         let Some(&container) = containers.first() else { return };
         let config = &container.json["Config"];
+        if containers.iter().any(|it| it.is_running() && !it.is_working()) {
+            self.risks.insert(format!("{name} is restarting, paused or unhealthy in Docker, and may fail the move; fix it or stop it first"));
+        }
+        if container.image().is_null() {
+            self.risks.insert(format!("Docker no longer has the image of {name}, so its version may change; first run: docker compose up -d"));
+            return;
+        }
         if !runs_image(container, spec) {
             self.risks.insert(format!(
                 "{name} would change its image from {} to {}",
@@ -55,10 +63,46 @@ impl Plan {
                 }
             }
         }
-        let bindings = entries(&container.json["NetworkSettings"]["Ports"]).flat_map(|it| items(it.1));
+        let user = own.user.as_deref().unwrap_or(text(&container.image()["Config"]["User"]));
+        if config["User"] != user {
+            self.risks.insert(format!("{name} would change its user from {} to {user:?}", config["User"]));
+        }
+        self.compare_ports(source, service, spec, container);
+        // Clients and host programs expect such a service on this node.
+        let uses_host = own.host_network
+            || own.hosts.iter().any(|it| it.1 == ContainerSpec::HOST_GATEWAY)
+            || spec.ports.iter().any(|it| it.mode == PortMode::Host)
+            || !items(&container.json["HostConfig"]["Devices"]).is_empty();
+        if uses_host && containers.len() == 1 && !spec.mode.is_global() {
+            self.facts.path_nodes.entry(name.clone()).or_default().nodes.insert(container.engine.id);
+        }
+    }
+
+    fn compare_ports(
+        &mut self,
+        source: &Source,
+        service: &str,
+        spec: &ServiceSpec,
+        container: Container<'_>,
+    ) {
+        let name = &spec.name;
+        let bindings =
+            Vec::from_iter(entries(&container.json["NetworkSettings"]["Ports"]).flat_map(|it| items(it.1)));
+        for (port, own) in spec.ports.iter().filter_map(|it| Some((it.published?.to_string(), it))) {
+            let bound = bindings.iter().filter(|it| it["HostPort"] == port);
+            let before = Vec::from_iter(bound.flat_map(|it| text(&it["HostIp"]).parse::<IpAddr>()));
+            let is_public = |all: &[IpAddr]| all.is_empty() || all.iter().any(IpAddr::is_unspecified);
+            if !before.is_empty() && is_public(&before) != is_public(&own.host_ips) {
+                self.risks.insert(format!(
+                    "{name} would publish port {port} on other addresses than {}",
+                    before[0]
+                ));
+            }
+        }
         let of_mesh =
             source.docker.swarm_services().get(service).map_or(&[][..], |it| items(&it["Endpoint"]["Ports"]));
         let ports = bindings
+            .iter()
             .flat_map(|it| text(&it["HostPort"]).parse())
             .chain(of_mesh.iter().filter_map(|it| it["PublishedPort"].as_u64()));
         for port in
@@ -99,9 +143,9 @@ impl Plan {
                 true => self.risks.insert(format!(
                     "service {name} is not in the files, and would only be stopped; add its file with -f"
                 )),
-                false => self
-                    .differences
-                    .insert(format!("the stopped service {name} is not in the files, and is left out")),
+                false => self.differences.insert(format!(
+                    "the stopped service {name} is not in the files or their active profiles, and is left out"
+                )),
             };
         }
         let scaled = stack_args
@@ -119,6 +163,8 @@ impl Plan {
                     "{host} needs about {} more free space",
                     format_size(needed - engine.facts.free_bytes)
                 ));
+            } else if needed + engine.facts.volume_bytes.values().sum::<u64>() > engine.facts.free_bytes {
+                self.risks.insert(format!("{host} has no space to copy the data back, so a failed move needs: swarmctl adopt --undo --no-copy-back"));
             }
             if items(&engine.json["info"]["SecurityOptions"])
                 .iter()

@@ -10,6 +10,7 @@ use swarm_proto::v1;
 use crate::connection::client::Client;
 use crate::failure::{Failure, Result};
 
+const MIN_STABLE_SECONDS: i64 = 10;
 const SWARM_SERVICE_LABEL: &str = "com.docker.swarm.service.name";
 
 pub struct Engine {
@@ -67,7 +68,11 @@ impl<'a> Container<'a> {
 
     /// Whether the cluster's task must become ready.
     pub fn is_working(self) -> bool {
-        self.json["State"]["Status"] == "running" && self.json["State"]["Health"]["Status"] != "unhealthy"
+        let seconds = |it: &Value| text(it).parse::<jiff::Timestamp>().map_or(0, jiff::Timestamp::as_second);
+        let state = &self.json["State"];
+        let uptime = seconds(&self.engine.json["info"]["SystemTime"]) - seconds(&state["StartedAt"]);
+        let is_crashing = self.json["RestartCount"].as_u64() > Some(1) && uptime < MIN_STABLE_SECONDS;
+        state["Status"] == "running" && state["Health"]["Status"] != "unhealthy" && !is_crashing
     }
 
     pub fn is_one_off(self) -> bool {

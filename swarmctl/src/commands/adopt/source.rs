@@ -34,8 +34,8 @@ pub struct ClusterObjects {
     pub has_stack: bool,
     pub nodes: Vec<v1::Node>,
     pub volumes: Volumes,
-    /// The volumes that came with other projects.
-    pub adopted_volumes: BTreeSet<String>,
+    /// The volumes that came with other projects, with their nodes and their names in Docker.
+    pub adopted_volumes: BTreeSet<(String, swarm_model::NodeId, String)>,
     pub networks: BTreeSet<String>,
     pub files: BTreeSet<(FileKind, String)>,
 }
@@ -61,8 +61,10 @@ impl ClusterObjects {
             volumes: seed_volumes::list_volumes(client).await?,
             adopted_volumes: adoptions
                 .iter()
-                .flat_map(|it| it.1.plan.volumes())
-                .map(|it| it.1.clone())
+                .flat_map(|it| &it.1.plan.engines)
+                .flat_map(|engine| {
+                    engine.volumes.iter().map(|(name, it)| (name.clone(), engine.node, it.clone()))
+                })
                 .collect(),
             networks: networks.into_iter().map(|it| it.name).collect(),
             files,
@@ -160,20 +162,23 @@ fn write_file(name: &str, content: &str, draft: Option<&mut Option<NamedTempFile
     if let Some(draft) = draft {
         return Ok(draft.insert(file).path().display().to_string());
     }
-    let path = if has_compose_files(&ProjectArgs::default())? {
-        format!("{name}.compose.yaml")
-    } else {
-        "compose.yaml".to_owned()
-    };
+    let path =
+        if has_compose_files(&ProjectArgs { project_name: Some(name.to_owned()), ..Default::default() })? {
+            format!("{name}.compose.yaml")
+        } else {
+            "compose.yaml".to_owned()
+        };
     file.persist_noclobber(&path).map_err(|it| Failure::failed(format!("cannot write {path}: {it}")))?;
     eprintln!("wrote {path} from what Docker runs");
     Ok(path)
 }
 
-/// Activates the profiles of the services that Docker has.
+/// Activates the profiles of the services that Docker runs. A stopped one may be a tool, e.g. for a restore.
 fn open_with_profiles(docker: &Inventory, args: &mut ProjectArgs) -> Result<Project> {
     let project = project::open(args)?;
-    let disabled = docker.service_names().into_iter().filter_map(|it| project.disabled_services.get(it));
+    let running =
+        docker.service_names().into_iter().filter(|it| docker.current(it).iter().any(|it| it.is_running()));
+    let disabled = running.filter_map(|it| project.disabled_services.get(it));
     args.profile = disabled.filter_map(|it| it.texts_of("profiles").next()).map(str::to_owned).collect();
     args.profile.extend(project.active_profiles);
     project::open(args)

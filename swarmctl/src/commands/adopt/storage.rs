@@ -127,7 +127,11 @@ impl Plan {
                 if (swarm_model::Mount { kind: kind.clone(), target: target.to_owned(), read_only: false })
                     .holds_data()
                 {
-                    self.facts.path_nodes.entry(service.clone()).or_default().nodes.insert(engine.id);
+                    let nodes = &mut self.facts.path_nodes.entry(service.clone()).or_default().nodes;
+                    nodes.insert(engine.id);
+                    if nodes.len() > 1 && mount["RW"] == true && !spec.mode.is_global() {
+                        self.risks.insert(format!("{service} writes to {path} on several nodes, and its replicas may all move to one"));
+                    }
                 }
                 Some(source)
             }
@@ -147,6 +151,11 @@ impl Plan {
             stack.project_paths.values().any(|it| it.volume.is_none() && it.mounts.iter().any(is_target));
         if own.is_some_and(|it| Path::new(it) == Path::new(path)) {
             self.mappings.insert(format!("path {path}: stays in place on {}", engine.host));
+            if mount["RW"] != true && matches!(mount_at(spec, target), Some(MountKind::Volume { .. })) {
+                self.differences.insert(format!(
+                    "up from another machine gives {service} that machine's files at {target}"
+                ));
+            }
         } else if own.is_some() || mount["RW"] == true && !is_uploaded {
             self.risks.insert(format!(
                 "{service} would no longer have {path} at {target}; use that absolute path in the file"
@@ -165,11 +174,11 @@ impl Plan {
         let (existing, bytes) =
             (cluster.volumes.get(name).filter(|it| !it.removed), engine.facts.volume_bytes.get(docker_name));
         let is_external = !stack.volumes.contains_key(name);
-        if existing.is_some() && cluster.adopted_volumes.contains(name) {
-            self.mappings.insert(format!(
-                "volume {name}: already adopted with another project; Docker's later changes are not copied"
-            ));
-            return;
+        if existing.is_some() && cluster.adopted_volumes.iter().any(|it| it.0 == name) {
+            return self.add_adopted_volume(
+                name,
+                cluster.adopted_volumes.contains(&(name.to_owned(), engine.id, docker_name.to_owned())),
+            );
         }
         if volume["Driver"] != "local" || bytes.is_none() && !is_external {
             self.obstacles.insert(format!("volume {docker_name} has a driver or driver options that the file lacks, or that are not supported"));
@@ -221,6 +230,17 @@ impl Plan {
             ));
         }
         self.engine(engine.id).volumes.insert(name.to_owned(), docker_name.to_owned());
+    }
+
+    fn add_adopted_volume(&mut self, name: &str, is_same_volume: bool) {
+        match is_same_volume {
+            true => self.risks.insert(format!(
+                "volume {name} was adopted with another project; Docker's later changes are not copied"
+            )),
+            false => self.obstacles.insert(format!(
+                "another project has brought a different volume named {name}; change its name in the file"
+            )),
+        };
     }
 
     fn check_project_paths(&mut self, Source { docker, stack, cluster, .. }: &Source) {

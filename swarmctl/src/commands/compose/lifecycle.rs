@@ -140,7 +140,10 @@ async fn restart_service(client: &Client, stack: &str, name: &str, wait: &WaitAr
     }
     if state.containers_of(service).iter().any(Container::is_up) {
         println!("{name}");
-        return restart::restart_containers(client, service, wait.timeout).await;
+        restart::restart_containers(client, service, wait.timeout).await?;
+        if swarm_client::container::stopped_slots(service).is_empty() {
+            return Ok(());
+        }
     }
     start_containers(client, &state, vec![name.to_owned()], wait).await
 }

@@ -26,20 +26,32 @@ fn whichever_phases_fail_one_side_ends_up_serving_with_all_writes() {
     deployment.client.tasks.replaces_docker = true;
     // The lowest bit decides whether failed work has had its effect. The others select the failing steps.
     for faults in 0..512_u64 {
-        let (mut docker, mut cluster, mut copy, mut writes) = (Side { runs: true, writes: 0 }, Side::default(), 0, 0);
-        world.command(change(AdoptionStep::Start { request: faults << 16, plan: AdoptionPlan::default() })).unwrap();
+        let (mut docker, mut cluster, mut copy, mut writes) =
+            (Side { runs: true, writes: 0 }, Side::default(), 0, 0);
+        world
+            .command(change(AdoptionStep::Start { request: faults << 16, plan: AdoptionPlan::default() }))
+            .unwrap();
         for step in 1.. {
             assert!(step < 40 && !(docker.runs && cluster.runs), "{faults:b}");
             for side in [&mut docker, &mut cluster].into_iter().filter(|it| it.runs) {
                 assert_eq!(side.writes, writes, "{faults:b}: a side runs on outdated data");
                 (side.writes, writes) = (writes + 1, writes + 1);
             }
-            let (record, fails) = (world.query(GetSecrets).unwrap().adoptions["shop"].clone(), faults >> step & 1 == 1);
+            let (record, fails) =
+                (world.query(GetSecrets).unwrap().adoptions["shop"].clone(), faults >> step & 1 == 1);
             match record.phase {
-                Returned => break assert!(docker.runs, "{faults:b}"),
+                Returned => {
+                    assert!(docker.runs, "{faults:b}");
+                    break;
+                }
                 Adopted => {
                     assert!(cluster.runs, "{faults:b}");
-                    world.command(change(AdoptionStep::Undo { request: faults << 16 | step << 8, copies_back: true })).unwrap();
+                    world
+                        .command(change(AdoptionStep::Undo {
+                            request: faults << 16 | step << 8,
+                            copies_back: true,
+                        }))
+                        .unwrap();
                     continue;
                 }
                 _ if fails && faults & 1 == 0 => {}
@@ -50,11 +62,17 @@ fn whichever_phases_fail_one_side_ends_up_serving_with_all_writes() {
                 ResumingTasks => cluster.runs = true,
                 StartingDocker => {
                     let _ = world.command(RemoveStack { name: "shop".to_owned(), remove_volumes: None });
-                    docker = Side { writes: if record.copies_back && !docker.runs { copy } else { docker.writes }, runs: true };
+                    docker = Side {
+                        writes: if record.copies_back && !docker.runs { copy } else { docker.writes },
+                        runs: true,
+                    };
                 }
                 Cleaning => cluster.writes = 0,
             }
-            let result = change(AdoptionStep::Record { token: record.token(), failure: fails.then(|| "fault".to_owned()) });
+            let result = change(AdoptionStep::Record {
+                token: record.token(),
+                failure: fails.then(|| "fault".to_owned()),
+            });
             world.command(result.clone()).unwrap();
             assert!(fails || world.command(result).is_err(), "a result counts once");
         }

@@ -187,12 +187,22 @@ fn new_data_goes_to_the_node_with_its_paths_or_else_to_the_home_node() {
         constrain(&mut services[2], &format!("node.id=={stated}"));
         let mut request = deploy_request(&shop(&services));
         request.client.project.home_node = Some(home);
-        request.client.project.path_nodes =
-            ["db1", "db2"].map(|it| (it.to_owned(), swarm_model::PathNodes { nodes: [with_path].into() })).into();
+        request.client.project.path_nodes = ["db1", "db2"]
+            .map(|it| (it.to_owned(), swarm_model::PathNodes { nodes: [with_path].into() }))
+            .into();
         world.command(request).unwrap();
         services.push(with_volumes("later", 1, &["later"]));
+        services.push(specs::service("host", 1));
+        services[5].task.container.host_network = true;
         deploy_and_wait(&mut world, &shop(&services));
-        for (name, node) in [("db0", home), ("db1", with_path), ("backup", with_path), ("db2", stated), ("later", home)] {
+        for (name, node) in [
+            ("db0", home),
+            ("db1", with_path),
+            ("backup", with_path),
+            ("db2", stated),
+            ("later", home),
+            ("host", home),
+        ] {
             assert_eq!(world.hosts(name), [node].into(), "{name}, seed {seed}");
         }
     }

@@ -117,15 +117,42 @@ fn a_single_slot_stays_stopped_through_an_update_and_is_no_problem() {
     let mut world = TestWorld::with_agents(3, 1, 3);
     let mut spec = specs::service("web", 3);
     world.run_service(&spec, 3);
-    for (stopped, version, running) in [(vec![1], 0, vec![2, 3]), (vec![1, 3], 1, vec![2]), (vec![], 1, vec![1, 2, 3])] {
+    for (stopped, version, running) in
+        [(vec![1], 0, vec![2, 3]), (vec![1, 3], 1, vec![2]), (vec![], 1, vec![1, 2, 3])]
+    {
         spec.labels.set_stopped_slots(stopped.into_iter().collect());
         spec.task.force_update = version;
         world.update(spec.clone().into());
         world.run_for(PAST_ALL_DEADLINES);
-        let mut slots = Vec::from_iter(world.running("web").iter().map(|it| (it.task.slot, it.task.revision)));
+        let mut slots =
+            Vec::from_iter(world.running("web").iter().map(|it| (it.task.slot, it.task.revision)));
         slots.sort_unstable();
         assert_eq!(slots, Vec::from_iter(running.into_iter().map(|it| (it, version + 1))));
         let overview = overview(&mut world);
         assert!(overview.problems.is_empty() && overview.activities.is_empty(), "{overview:?}");
     }
+}
+
+#[test]
+fn stopped_containers_start_on_their_nodes_and_new_replicas_are_not_stopped() {
+    use swarm_model::SystemFields;
+    let mut world = TestWorld::with_agents(3, 1, 3);
+    let mut spec = specs::service("web", 4);
+    spec.labels.set_has_containers(true);
+    world.run_service(&spec, 4);
+    let mut apply = |replicas, stopped: &[u32]| {
+        spec.mode = specs::service("web", replicas).mode;
+        spec.labels.set_stopped_slots(stopped.iter().copied().collect());
+        world.update(spec.clone().into());
+        world.run_for(PAST_ALL_DEADLINES);
+        std::collections::BTreeMap::from_iter(
+            world.running("web").iter().map(|it| (it.task.slot, it.task.node)),
+        )
+    };
+    let before = apply(4, &[]);
+    for stopped in [&[1, 2, 3][..], &[1, 2], &[1]] {
+        apply(4, stopped);
+    }
+    assert_eq!(apply(4, &[]), before);
+    assert_eq!([4, 3, 4].map(|it| apply(it, &[2]).len()), [3, 3, 4]);
 }

@@ -4,7 +4,7 @@ use swarm_tests::e2e::Options;
 
 const PROJECT: &str = "name: app
 services:
-  db: {image: 'busybox:1', init: true, restart: always, container_name: store, volumes: ['data:/data']}
+  db: {image: 'busybox:1', init: true, restart: always, container_name: store, ports: ['8080:80'], command: [sh, -c, 'exec httpd -f'], volumes: ['data:/data']}
   web: {image: 'busybox:1', init: true, restart: always, environment: ['V=${V:-1}'], depends_on: [db]}
 volumes: {data: }";
 
@@ -20,6 +20,8 @@ fn the_replicas_of_exact_mode_are_containers_for_docker() {
         (format!("c up -d; c ps -q web >old; V=2 c up -d --no-recreate --scale web=2; {names}"), "app-web-1 app-web-2 store"),
         ("for it in $(cat old) app-web-2; do docker exec $it sh -c 'echo $V'; done | xargs".into(), "1 2"),
         (format!("docker stop app-web-2 store >/dev/null; swarmctl status >&2; {names}"), "app-web-1"),
+        ("docker run --rm -p 8080:80 -v spare:/a busybox:1 true; docker run --rm -v spare:/a -v $PWD:/b busybox:1 true".into(), ""),
+        ("docker volume ls -qf label=com.docker.compose.project=app".into(), "app_data"),
         (format!("c start; {names}"), "app-web-1 app-web-2 store"),
         (format!("docker rm -f $(cat old) >/dev/null; V=2 c up -d --no-recreate; {names}"), "app-web-2 store"),
         ("id=$(c ps -q db); docker exec $id touch /own; docker stop $id >&2; docker start $id >&2; docker exec $id ls /own".into(), "/own"),
@@ -36,7 +38,8 @@ fn the_replicas_of_exact_mode_are_containers_for_docker() {
 fn a_port_can_be_published_as_soon_as_its_program_has_ended() {
     let Some((cluster, _)) = super::start(Options { nodes: 1, ..Options::default() }) else { return };
     let listener = cluster.network().run_in_node(1, || std::net::TcpListener::bind("0.0.0.0:8080")).unwrap();
-    let file = cluster.write("compose.yaml", "{name: app, services: {web: {image: 'demo:1', ports: ['8080:80']}}}");
+    let file =
+        cluster.write("compose.yaml", "{name: app, services: {web: {image: 'demo:1', ports: ['8080:80']}}}");
     cluster.wait_output(1, &format!("stack plan -f '{file}'"), |it| it.stderr.contains("already in use"));
     drop(listener);
     cluster.ctl_ok(&format!("up -f '{file}'"));

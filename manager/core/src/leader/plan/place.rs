@@ -3,7 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use swarm_model::{NodeId, SINGLE_REPLICA_SLOT, Service, ServiceId, ServiceSpec, TaskId, TaskState, Volume};
+use swarm_model::{
+    Availability, DesiredState, NodeId, SINGLE_REPLICA_SLOT, Service, ServiceId, ServiceSpec, SystemFields,
+    TaskId, TaskState, Volume,
+};
 
 use super::allocate::{AddressShortage, TaskLocations};
 use super::outdated_volumes::outdated_volume_reason;
@@ -30,7 +33,26 @@ pub(super) fn placement_key(
 ) -> Option<(u64, Option<NodeId>)> {
     let node = store.bound_node(service, revision, slot);
     let is_sidecar = service.revisions.get(&revision).is_some_and(|spec| spec.primary_service().is_some());
-    (node.is_some() || !service.spec.mode.is_global() && !is_sidecar).then_some((revision, node))
+    (node.is_some() || !service.spec.mode.is_global() && !is_sidecar)
+        .then(|| (revision, node.or_else(|| stopped_container_node(service, slot, store))))
+}
+
+/// A Compose container starts again on the node that has its files, if that node can take it.
+fn stopped_container_node(service: &Service, slot: u32, store: &Store) -> Option<NodeId> {
+    if !service.spec.labels.has_containers() {
+        return None;
+    }
+    let placed = store.tasks_of_service(service.id).filter(|it| it.slot == slot && it.node.is_some());
+    let last = placed.max_by_key(|it| it.created_at).filter(|it| {
+        it.desired == DesiredState::Shutdown
+            && it.desired_since < service.desired_since()
+            && is_equivalent(service, it.revision)
+    })?;
+    let node = store.node(last.node?)?;
+    let is_eligible = node.spec.availability == Availability::Active
+        && node.downtime.is_none()
+        && service.spec.task.placement.constraints.iter().all(|it| it.matches(node));
+    is_eligible.then_some(node.id)
 }
 
 impl Planner {

@@ -58,8 +58,10 @@ impl PlanDraft<'_> {
         let (store, placement) = (self.store, &spec.task.placement);
         let (nodes, home) = (store.path_nodes(spec), store.home_node(spec));
         let service = store.service(request.service).filter(|_| home.is_some() || !nodes.is_empty())?;
-        let must_spread = !request.host_ports.is_empty() && service.replicas() > 1;
-        if must_spread || !placement.preferences.is_empty() || placement.max_replicas_per_node.is_some() {
+        let must_spread = !request.host_ports.is_empty()
+            || !placement.preferences.is_empty()
+            || placement.max_replicas_per_node.is_some();
+        if must_spread && service.replicas() > 1 {
             return None;
         }
         let has_new_data = spec.keeps_data() && service.data.is_empty();
@@ -79,7 +81,10 @@ impl PlanDraft<'_> {
         let is_new = store.tasks_of_service(service.id).all(|it| it.node.is_none());
         let is_undecided = store.volume_location(spec) == VolumeLocation::Undecided;
         let uses_host = placement.group.is_some() || !request.host_ports.is_empty();
-        home.filter(|_| has_new_data || is_undecided || is_new && uses_host)
+        let container = &spec.task.container;
+        let needs_host = container.host_network
+            || container.hosts.iter().any(|it| it.1 == swarm_model::ContainerSpec::HOST_GATEWAY);
+        home.filter(|_| needs_host || has_new_data || is_undecided || is_new && uses_host)
     }
 
     pub(super) fn add_stack_data(&mut self, spec: &ServiceSpec, node: NodeId) {

@@ -35,7 +35,7 @@ pub(super) fn show_message(message: AgentMessage) -> String {
         AgentMessage::Demand(services) => format!("send demand for {} services", services.len()),
         AgentMessage::NeedFullTables => "send need-full".to_owned(),
         AgentMessage::Certificate(it) => format!("send certified {}", it.root_digest),
-        AgentMessage::DockerVolumes(names) => format!("send Docker volumes {names:?}"),
+        AgentMessage::Docker(objects) => format!("send {objects:?}"),
         AgentMessage::HostListeners(programs) => format!("send listening {programs:?}"),
         AgentMessage::Volumes(volumes) => format!("send volumes {volumes:?}"),
         AgentMessage::VolumesDeleted(volumes) => format!("send volumes-deleted {volumes:?}"),

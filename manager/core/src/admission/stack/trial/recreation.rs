@@ -46,9 +46,7 @@ impl DeploymentBuilder<'_, '_> {
     ) -> Result<Arc<ServiceSpec>, ApiError> {
         let Some(current) = self.own_service(&wanted.name) else { return self.prepare_spec(wanted, files) };
         // Scripts may rely on the container names of a service that an earlier release has created.
-        wanted
-            .labels
-            .set_has_containers(wanted.labels.has_containers() && current.spec.labels.has_containers());
+        wanted.labels.set_has_containers(current.spec.labels.has_containers());
         let scaled = self.with_deployed_defaults(&wanted, &current);
         let mut spec = self.prepare_spec(wanted, files)?;
         if let Some(scaled) = scaled.filter(|_| spec != current.spec) {
@@ -98,7 +96,8 @@ impl DeploymentBuilder<'_, '_> {
             && mode.slot_count() > current.spec.mode.slot_count()
             && self.needs_new_tasks(current, &ServiceSpec { stopped: current.spec.stopped, ..wanted.clone() })
         {
-            if wanted.labels.has_containers() && self.is_up(current) {
+            let is_supported = self.store.state_format() >= swarm_model::Adoption::FORMAT;
+            if wanted.labels.has_containers() && is_supported && self.is_up(current) {
                 let mut mixed = wanted.clone();
                 mixed.labels.set_kept_revision(Some(current.revision));
                 return Ok(Arc::new(mixed));
