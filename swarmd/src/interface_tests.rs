@@ -11,10 +11,10 @@ use crate::oci_runtime_cli;
 const CONFIGURATION: &[&str] = &[
     r#"cdi-spec-dirs = ["/etc/cdi"]"#,
     r#"cgroup-parent = "a/b""#,
-    r#"docker-engine = "/a""#,
     "container-cloud-metadata = true",
     r#"container-host-ports = ["5432", "53/tcp", "8125/udp"]"#,
     r#"data-dir = "/var/lib/swarm""#,
+    r#"docker-engine = "/a""#,
     r#"hostname = "node-1""#,
     r#"insecure-registries = ["registry:5000"]"#,
     r#"labels = { disk = "ssd" }"#,

@@ -16,6 +16,12 @@ use crate::error::{Error, Result};
 
 /// Returns the ID of a task whose node has the container's files.
 pub async fn task_with_files(cluster: &Cluster, container: &Container) -> Result<String> {
+    if container.is_of_compose() && container.task.is_none() {
+        return Err(Error::conflict(format!(
+            "container {} has no files before its first start",
+            container.name()
+        )));
+    }
     if !container.is_standalone() || container.state() != ContainerState::Created {
         return Ok(container.task_id().to_owned());
     }

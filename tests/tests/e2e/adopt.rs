@@ -186,9 +186,9 @@ fn changes_in_docker_after_an_adoption_are_reported_and_never_overwritten_silent
     server.cluster.wait_text(1, "status", 1, "also runs in Docker");
 
     server.cluster.ctl_ok("exec shop_db sh -c 'echo cluster >/data/row'");
-    ctl("service stop shop_db", 0, "shop_db");
+    ctl("compose stop db", 0, "shop_db");
     server.compose("up --detach --force-recreate");
-    ctl("service start shop_db", 1, "would corrupt");
+    ctl("compose start db", 1, "would corrupt");
     ctl("adopt --undo", 1, "shop_data has changed since the adoption");
     server.compose("--profile idle down");
     ctl("adopt --undo --force", 0, "IS NOT RUNNING");

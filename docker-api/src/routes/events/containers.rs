@@ -92,6 +92,11 @@ fn is_stopping(container: &Container) -> bool {
 
 /// Returns the events of the container's starts, exits and health checks.
 fn run_events(before: &Container, after: &Container, is_restarting: bool) -> Vec<Event> {
+    if before.state() == ContainerState::Created
+        && after.task.as_ref().is_some_and(swarm_client::standalone::never_started)
+    {
+        return Vec::new();
+    }
     let (subject, status, mut events) = (subject(after), after.status(), Vec::new());
     let (has_started, has_exited) = (after.has_started_since(before), after.has_exited_since(before));
     let (started_at, is_running) =

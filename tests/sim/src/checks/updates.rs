@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use swarm_model::{
-    DesiredState, MoveStage, NodeState, Service, ServiceId, Task, TaskId, TaskState, Timestamp, UpdateState,
+    DesiredState, MoveStage, NodeState, Service, ServiceId, SystemFields, Task, TaskId, TaskState, Timestamp,
+    UpdateState,
 };
 
 use super::slots::{always_starts_first, must_leave};
@@ -38,7 +39,9 @@ pub fn check(step: &Transition<'_>, leader_view: &LeaderView, tracker: &mut Upda
     let mut violations = Vec::new();
     for task in step.after.tasks.values().filter(|task| is_being_stopped(step, task)) {
         let Some(service) = step.after.services.get(&task.service) else { continue };
-        if service.lifecycle().stops_tasks() || !served_alone(step, leader_view, tracker, task, service) {
+        let is_requested =
+            service.lifecycle().stops_tasks() || service.spec.labels.stopped_slots().contains(&task.slot);
+        if is_requested || !served_alone(step, leader_view, tracker, task, service) {
             continue;
         }
         // Start-first falls back to stop-first when the replacement needs the old task's capacity.

@@ -15,6 +15,7 @@ fn the_replicas_of_exact_mode_are_containers_for_docker() {
     let names = "docker ps --format {{.Names}} | sort | xargs";
     let events = "2>&1 | grep -o 'app-web-2.*ing\"\\|Recreate\"' | grep -o '[A-Z][a-z]*' | xargs";
     for (script, expected) in [
+        ("c create; docker cp compose.yaml store:/ 2>&1 | grep -o 'before its first start'".into(), "before its first start"),
         (format!("c create; docker start store >/dev/null; {names}"), "store"),
         ("docker exec store touch /data/row; ls $(docker volume inspect -f {{.Mountpoint}} app_data)".into(), "row"),
         (format!("c up -d; c ps -q web >old; V=2 c up -d --no-recreate --scale web=2; {names}"), "app-web-1 app-web-2 store"),
@@ -22,6 +23,7 @@ fn the_replicas_of_exact_mode_are_containers_for_docker() {
         (format!("docker stop app-web-2 store >/dev/null; swarmctl status >&2; {names}"), "app-web-1"),
         ("docker run --rm -p 8080:80 -v spare:/a busybox:1 true; docker run --rm -v spare:/a -v $PWD:/b busybox:1 true".into(), ""),
         ("docker volume ls -qf label=com.docker.compose.project=app".into(), "app_data"),
+        (format!("docker restart store >/dev/null; c restart web >&2; {names}; docker stop app-web-2 store >&2"), "app-web-1 app-web-2 store"),
         (format!("c start; {names}"), "app-web-1 app-web-2 store"),
         (format!("docker rm -f $(cat old) >/dev/null; V=2 c up -d --no-recreate; {names}"), "app-web-2 store"),
         ("id=$(c ps -q db); docker exec $id touch /own; docker stop $id >&2; docker start $id >&2; docker exec $id ls /own".into(), "/own"),
@@ -32,6 +34,19 @@ fn the_replicas_of_exact_mode_are_containers_for_docker() {
     ] {
         shell.check(&format!("c() {{ SWARMCTL_COMPOSE=docker swarmctl compose \"$@\"; }}; {script}"), expected);
     }
+}
+
+#[test]
+fn a_container_that_never_started_has_no_die_event() {
+    let Some((_cluster, shell)) = super::start(Options { nodes: 1, ..Options::default() }) else { return };
+    let project = "{name: app, services: {migrate: {image: 'busybox:1', command: [sh, -c, 'exit $CODE']},
+      web: {image: 'busybox:1', init: true, depends_on: {migrate: {condition: service_completed_successfully}}}}}";
+    shell.write("compose.yaml", project);
+    shell.check(
+        "since=$(date +%s); for it in 7 0; do CODE=$it SWARMCTL_COMPOSE=docker swarmctl up -d >&2 || true; done
+        docker events --since $since --until $(($(date +%s) + 1)) -f event=die --format {{.Actor.Attributes.exitCode}} | xargs",
+        "7 0",
+    );
 }
 
 #[test]

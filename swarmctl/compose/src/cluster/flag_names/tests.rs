@@ -21,7 +21,7 @@ const SOURCES: &[&str] = &[
 
 /// The admission modules of other commands.
 const OTHER_COMMANDS: &[&str] =
-    &["cluster.rs", "file.rs", "image.rs", "move_volume.rs", "node.rs", "operator.rs"];
+    &["adoption.rs", "cluster.rs", "file.rs", "image.rs", "move_volume.rs", "node.rs", "operator.rs"];
 
 /// The flags of `up`, and those with which an admin extends a scope.
 const KEPT_FLAGS: &[&str] = &[
