@@ -65,6 +65,8 @@ impl Invocation {
         let mut words = Vec::from_iter(words);
         if words.first().is_some_and(|it| it == "--version" || it == "-v") {
             words[0] = "version".into();
+        } else if words.is_empty() {
+            words.push("--help".into());
         }
         let selection = match stated {
             Some(option) => Some(option),
@@ -193,6 +195,7 @@ mod tests {
             ("SWARMCTL_COMPOSE=docker swarmctl up", "Exact swarmctl up"),
             ("SWARMCTL_COMPOSE=yes swarmctl up", "error"),
             ("/bin/docker-compose -f a up", "Exact swarmctl compose -f a up"),
+            ("PLUGIN docker-compose compose", "Exact swarmctl compose --help"),
             ("docker-compose --version", "Exact swarmctl compose version"),
             ("docker-compose docker-cli-plugin-metadata", "metadata"),
             ("DOCKER_HOST=ssh://a docker-compose up", "Exact swarmctl --host=ssh://a compose up"),

@@ -19,7 +19,7 @@ pub struct WaitArgs {
     #[arg(short, long)]
     pub quiet: bool,
     /// Time limit for waiting; the operation continues afterwards; the default extends to one minute past the readiness timeout
-    #[arg(long, alias = "wait-timeout", value_parser = parse::duration, value_name = "DURATION", default_value = "10m")]
+    #[arg(long, visible_alias = "wait-timeout", value_parser = parse::duration, value_name = "DURATION", default_value = "10m")]
     pub timeout: Duration,
 }
 

@@ -15,7 +15,7 @@ fn the_replicas_of_exact_mode_are_containers_for_docker() {
     let names = "docker ps --format {{.Names}} | sort | xargs";
     let events = "2>&1 | grep -o 'app-web-2.*ing\"\\|Recreate\"' | grep -o '[A-Z][a-z]*' | xargs";
     for (script, expected) in [
-        ("c create; docker cp compose.yaml store:/ 2>&1 | grep -o 'before its first start'".into(), "before its first start"),
+        ("c create; (! docker cp store:/etc . 2>&1) | grep -o 'before its first start'".into(), "before its first start"),
         (format!("c create; docker start store >/dev/null; {names}"), "store"),
         ("docker exec store touch /data/row; ls $(docker volume inspect -f {{.Mountpoint}} app_data)".into(), "row"),
         (format!("c up -d; c ps -q web >old; V=2 c up -d --no-recreate --scale web=2; {names}"), "app-web-1 app-web-2 store"),
