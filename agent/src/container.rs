@@ -223,7 +223,7 @@ pub(crate) fn runtime_resources(assignment: &Assignment) -> swarm_runtime::Resou
         pids: limits.pids,
         blkio_weight: spec.blkio_weight,
         files: files.collect(),
-        is_adjustable: assignment.is_standalone(),
+        is_adjustable: assignment.has_live_settings(),
     }
 }
 

@@ -116,6 +116,10 @@ impl Container {
         has_containers(&self.service)
     }
 
+    pub fn outlives_tasks(&self) -> bool {
+        self.is_standalone() || self.is_of_compose()
+    }
+
     /// Returns the names that filters match.
     pub fn names(&self) -> [String; 2] {
         [self.name(), self.view().swarm_name()]
@@ -246,6 +250,10 @@ impl Container {
         if self.is_of_compose() {
             add(Stack::COMPOSE_ONE_OFF_LABEL, "False");
             add("com.docker.compose.container-number", &self.slot.to_string());
+            let definition = self.service.spec.as_ref().filter(|it| it.task.as_ref() == Some(&*self.spec));
+            if let Some(hash) = definition.and_then(|it| it.labels.config_hash()) {
+                add("com.docker.compose.config-hash", hash);
+            }
             if let Some((_, file)) =
                 self.service.spec.as_ref().and_then(|it| it.labels.origin()?.split_once(':'))
             {

@@ -13,7 +13,6 @@ mod earlier_runs;
 mod events;
 mod exec;
 mod files;
-mod first_placement;
 mod image_layers;
 mod image_prune;
 mod image_transfers;

@@ -81,16 +81,6 @@ def _kept_old_containers(difference):
     )
 
 
-def _copied_before_first_start(difference):
-    containers = difference.docker_answer["containers"].values()
-    return (
-        difference.path == ("exit_code",)
-        and (difference.docker, difference.ours) == (0, 1)
-        and subcommand(difference.step) == "cp"
-        and any(it["state"] == "created" and f" {it['service']}:" in difference.step["command"] for it in containers)
-    )
-
-
 def _accepted_what_compose_cannot_do(difference):
     return (
         difference.path == ("exit_code",)
@@ -99,12 +89,17 @@ def _accepted_what_compose_cannot_do(difference):
     )
 
 
+def _removes_without_volumes(step: dict[str, str]) -> bool:
+    words = step.get("command", step.get("shell", "")).split()
+    return subcommand(step) in ("down", "docker rm") and "-v" not in words
+
+
 def _kept_anonymous_volume(difference):
     earlier = difference.case.steps[: difference.index]
     return (
         difference.field == "anonymous_files"
         and difference.service in difference.case.services_where(has_anonymous_volume)
-        and any(subcommand(step) == "down" and "-v" not in step["command"].split() for step in earlier)
+        and any(_removes_without_volumes(step) for step in earlier)
         and None not in (difference.docker, difference.ours)
         and set(difference.docker) < set(difference.ours)
     )
@@ -152,11 +147,6 @@ DECLARATIONS = [
         "An unhealthy new replica holds an update, so that the old replicas keep serving.",
         _kept_old_containers,
         ends_case=True,
-    ),
-    Declaration(
-        "no files before the first start",
-        "A container gets its node when it starts, so `cp` cannot reach it earlier.",
-        _copied_before_first_start,
     ),
     Declaration(
         "limits of Compose",

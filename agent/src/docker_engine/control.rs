@@ -19,6 +19,15 @@ const SAVED_SPEC_LABEL: &str = "swarmctl-adopt.saved";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_UPDATE_RETRIES: usize = 10;
 const START_TIMEOUT: Duration = Duration::from_mins(1);
+/// A container that exits within this time has failed to start.
+const STABLE_PERIOD: Duration = Duration::from_secs(3);
+
+fn tasks_path(service: &str) -> String {
+    format!(
+        "/tasks?filters={}",
+        escape(&json!({"service": [service], "desired-state": ["running"]}).to_string())
+    )
+}
 
 fn holder_name(volume: &str) -> String {
     escape(&format!("swarmctl-adopt-{volume}"))
@@ -212,6 +221,43 @@ impl DockerEngine {
         Ok(())
     }
 
+    /// Fails unless everything that ran before the adoption runs, and does so for a while without a restart.
+    pub async fn check_running(&self, plan: &AdoptedEngine) -> io::Result<()> {
+        let before = self.current_runs(plan).await?;
+        if !before.is_empty() {
+            sleep(STABLE_PERIOD).await;
+        }
+        for ((failure, before), (_, after)) in before.into_iter().zip(self.current_runs(plan).await?) {
+            if before.is_empty() || before.iter().any(|it| !after.contains(it)) {
+                return Err(io::Error::other(failure));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns, for each container and service, the message for its failure and the values that identify its processes.
+    async fn current_runs(&self, plan: &AdoptedEngine) -> io::Result<Vec<(String, Vec<Value>)>> {
+        let mut runs = Vec::new();
+        for AdoptedContainer { name, .. } in
+            plan.containers.iter().filter(|it| it.was_running && !it.was_failing)
+        {
+            let state = self.container(name).await?["State"].take();
+            let is_working = state["Status"] == "running" && state["Health"]["Status"] != "unhealthy";
+            let failure =
+                format!("Docker's container {name} has failed after its start; see: docker logs {name}");
+            runs.push((failure, Vec::from_iter(is_working.then(|| state["StartedAt"].clone()))));
+        }
+        for AdoptedService { name, .. } in plan.services.iter().filter(|it| it.was_running) {
+            let tasks = self.get(&tasks_path(name)).await?;
+            let running = items(&tasks).iter().filter(|it| it["Status"]["State"] == "running");
+            let failure = format!(
+                "Docker's service {name} has failed after its start; see: docker service logs {name}"
+            );
+            runs.push((failure, running.map(|it| it["ID"].clone()).collect()));
+        }
+        Ok(runs)
+    }
+
     async fn start_container(&self, container: &AdoptedContainer) -> io::Result<()> {
         let path = format!("/containers/{}", escape(&container.name));
         self.set_restart_policy(&container.name, &container.restart_policy, container.max_retries).await?;
@@ -229,11 +275,10 @@ impl DockerEngine {
 
     async fn start_service(&self, service: &AdoptedService) -> io::Result<()> {
         self.edit_service(&service.name, |spec| resume(spec, service)).await?;
-        let filter = escape(&json!({"service": [service.name], "desired-state": ["running"]}).to_string());
         let is_up = |tasks: &Value| {
             !service.was_running || items(tasks).iter().any(|it| it["Status"]["State"] == "running")
         };
-        match self.poll(&format!("/tasks?filters={filter}"), START_TIMEOUT, is_up).await? {
+        match self.poll(&tasks_path(&service.name), START_TIMEOUT, is_up).await? {
             true => Ok(()),
             false => Err(io::Error::other(format!(
                 "no task runs; see: docker service ps --no-trunc {}",

@@ -7,7 +7,7 @@ use std::{fs, io};
 
 use serde_json::Value;
 use swarm_errors::if_found;
-use swarm_model::DockerObjects;
+use swarm_model::{DockerBind, DockerObjects};
 use swarm_proto::v1::HostSurvey;
 use swarm_proto::v1::host_survey::Writer;
 
@@ -17,16 +17,21 @@ use super::{DockerEngine, blocking, items, project_of, text};
 const PODMAN_SOCKET: &str = "/run/podman/podman.sock";
 /// Shorter than the leader's wait, so that a hung engine does not hide the paths.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(4);
+const BINDS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Lets a hung file system block only one thread.
+static BINDS_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 impl DockerEngine {
     pub async fn objects(&self) -> DockerObjects {
         let volumes = self.volumes_with_data().await.unwrap_or_default();
-        let running = self.get("/containers/json").await.unwrap_or_default();
-        let projects = BTreeSet::from_iter(items(&running).iter().map(|it| project_of(&it["Labels"])));
-        DockerObjects {
-            volumes,
-            projects: projects.into_iter().filter(|it| !it.is_empty()).map(str::to_owned).collect(),
-        }
+        let all = self.get("/containers/json?all=1").await.unwrap_or_default();
+        let projects = BTreeSet::from_iter(
+            items(&all).iter().filter(|it| is_up(it)).map(|it| project_of(&it["Labels"])),
+        );
+        let projects = projects.into_iter().filter(|it| !it.is_empty()).map(str::to_owned).collect();
+        let binds = writable_binds(&all);
+        DockerObjects { volumes, projects, binds: only_with_data(binds.clone()).await.unwrap_or(binds) }
     }
 
     pub async fn survey(&self, project: &str, paths: Vec<String>) -> io::Result<HostSurvey> {
@@ -82,6 +87,45 @@ impl DockerEngine {
     }
 }
 
+fn is_up(container: &Value) -> bool {
+    matches!(text(&container["State"]), "running" | "paused" | "restarting")
+}
+
+fn service_of(labels: &Value) -> String {
+    let of_compose = || format!("{}_{}", project_of(labels), text(&labels["com.docker.compose.service"]));
+    labels["com.docker.swarm.service.name"].as_str().map_or_else(of_compose, str::to_owned)
+}
+
+fn writable_binds(containers: &Value) -> Vec<DockerBind> {
+    let of_projects = items(containers).iter().filter(|it| !project_of(&it["Labels"]).is_empty());
+    let mounts =
+        of_projects.flat_map(|container| items(&container["Mounts"]).iter().map(move |it| (container, it)));
+    let binds =
+        mounts.filter(|(_, it)| it["Type"] == "bind" && it["RW"] == true).map(|(container, mount)| {
+            DockerBind {
+                service: service_of(&container["Labels"]),
+                source: text(&mount["Source"]).to_owned(),
+                real_source: String::new(),
+                target: text(&mount["Destination"]).to_owned(),
+                is_running: is_up(container),
+            }
+        });
+    BTreeSet::from_iter(binds).into_iter().take(DockerObjects::MAX_BINDS).collect()
+}
+
+/// Keeps the directories with entries, and resolves their paths. Returns `None` if a file system hangs.
+async fn only_with_data(binds: Vec<DockerBind>) -> Option<Vec<DockerBind>> {
+    let resolve = |bind: DockerBind| {
+        fs::read_dir(&bind.source).ok()?.next()?.ok()?;
+        Some(DockerBind { real_source: fs::canonicalize(&bind.source).ok()?.to_str()?.to_owned(), ..bind })
+    };
+    let read = async {
+        let turn = BINDS_LOCK.lock().await;
+        blocking(move || Ok((binds.into_iter().filter_map(resolve).collect(), turn))).await
+    };
+    Some(tokio::time::timeout(BINDS_TIMEOUT, read).await.ok()?.ok()?.0)
+}
+
 fn overlapping_mounts(containers: &Value, volumes: &Value, paths: &[String]) -> Vec<Writer> {
     let real = |path: &str| fs::canonicalize(path).ok();
     let paths: Vec<(&String, PathBuf)> = paths.iter().filter_map(|it| Some((it, real(it)?))).collect();
@@ -92,7 +136,6 @@ fn overlapping_mounts(containers: &Value, volumes: &Value, paths: &[String]) -> 
     let mut writers = Vec::new();
     for container in items(containers).iter().filter(|_| !paths.is_empty()) {
         let (labels, project) = (&container["Labels"], project_of(&container["Labels"]));
-        let of_compose = format!("{project}_{}", text(&labels["com.docker.compose.service"]));
         for mount in items(&container["Mounts"]).iter().filter(|it| it["RW"] == true) {
             let source =
                 real(sources.get(text(&mount["Name"])).map_or(text(&mount["Source"]), String::as_str));
@@ -104,7 +147,7 @@ fn overlapping_mounts(containers: &Value, volumes: &Value, paths: &[String]) -> 
                 is_same_path: *real == source,
                 container: text(&container["Id"]).to_owned(),
                 project: project.to_owned(),
-                service: labels["com.docker.swarm.service.name"].as_str().unwrap_or(&of_compose).to_owned(),
+                service: service_of(labels),
                 target: text(&mount["Destination"]).to_owned(),
                 ..Writer::default()
             }));

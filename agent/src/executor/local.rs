@@ -242,10 +242,9 @@ impl Executor for LocalExecutor {
             Operation::PublishDownBackends(report) => down_backends::publish(&data_path, report),
             Operation::PollDownBackends(nodes) => down_backends::poll(data_path, nodes),
             Operation::SetPorts(assignment) => data_path::set_ports(data_path, assignment),
-            Operation::ApplySettings(assignment) if !assignment.file_rollbacks.is_empty() => {
-                live_changes::roll_back_files(node, storage, assignment)
+            Operation::ApplySettings(assignment) => {
+                live_changes::apply_settings(node, data_path, storage, assignment)
             }
-            Operation::ApplySettings(assignment) => live_changes::apply_settings(node, data_path, assignment),
             Operation::Unpause(task) => live_changes::unpause(node, task),
             Operation::Adopt(assignment) => {
                 containers.add_to_log_history(&assignment);

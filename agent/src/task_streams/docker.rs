@@ -96,6 +96,7 @@ async fn perform(
         }
         Action::SwapVolumes(plan) => engine.swap_volumes(&plan).await,
         Action::Start(plan) => engine.start(&engine.without_removed(plan).await?).await,
+        Action::CheckRunning(plan) => engine.check_running(&engine.without_removed(plan).await?).await,
         Action::CheckUnchanged(plan) => engine.check_unchanged(&plan).await,
     }
 }

@@ -3,6 +3,7 @@
 
 use std::path::Path;
 
+use swarm_model::SystemFields;
 use swarm_proto::v1;
 use swarm_proto::v1::mount::Kind;
 
@@ -40,9 +41,18 @@ pub async fn assign_names(cluster: &Cluster, id: &str, spec: &mut v1::ServiceSpe
 
 /// Removes the anonymous volumes of a removed container. As in Docker, a volume that is in use elsewhere is kept.
 pub async fn remove(cluster: &Cluster, container: &Container) -> Result<()> {
+    let volumes = match container.is_of_compose() {
+        true => cluster.volumes().list(v1::ListVolumesRequest::default()).await?.into_inner().volumes,
+        false => Vec::new(),
+    };
+    let is_of_replica = |name: &String| {
+        volumes.iter().any(|it| {
+            it.name == *name && it.labels.anonymous_owner().is_some_and(|it| it == container.service.name())
+        })
+    };
     for mount in &container.container_spec().mounts {
         if let Some(Kind::VolumeName(name)) = &mount.kind
-            && name.starts_with(container.id())
+            && (name.starts_with(container.id()) || is_of_replica(name))
         {
             match cluster.volumes().remove(v1::RemoveVolumeRequest { name: name.clone(), undo: None }).await {
                 Err(status) if status.code() == tonic::Code::FailedPrecondition => {}

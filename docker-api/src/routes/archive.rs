@@ -10,12 +10,12 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use flate2::write::MultiGzDecoder;
 use serde::Serialize;
+use swarm_client::{Api, ContainerState, first_placement};
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 use swarm_proto::v1::copy_from_task::Content;
 use swarm_proto::v1::from_task::Message as Received;
 
-use super::first_placement::task_with_files;
 use crate::call::ApiCall;
 use crate::cluster::Cluster;
 use crate::container::Container;
@@ -62,6 +62,20 @@ impl ArchiveTransfer {
     pub async fn next_chunk(&mut self) -> Result<Option<Bytes>> {
         read_chunk(self, StatusCode::INTERNAL_SERVER_ERROR).await
     }
+}
+
+/// Returns the ID of a task whose node has the container's files.
+async fn task_with_files(cluster: &Cluster, container: &Container) -> Result<String> {
+    if !container.outlives_tasks() || container.state() != ContainerState::Created {
+        return Ok(container.task_id().to_owned());
+    }
+    // The work continues if the client disconnects, so that the service does not stay held.
+    let placed = tokio::spawn(first_placement::place(
+        Api::clone(cluster),
+        container.service.id.clone(),
+        container.slot,
+    ));
+    Ok(placed.await.map_err(|error| Error::failed(error.to_string()))??.id)
 }
 
 async fn open(call: &ApiCall, request: What) -> Result<ArchiveTransfer> {

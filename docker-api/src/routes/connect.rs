@@ -1,4 +1,4 @@
-//! Connects standalone containers to networks and disconnects them. A running container keeps running.
+//! Connects containers to networks and disconnects them. A running container keeps running.
 
 use axum::http::{HeaderValue, StatusCode, header};
 use bollard_stubs::models as docker;
@@ -7,7 +7,7 @@ use swarm_model::standalone::is_on_bridge;
 use swarm_model::{BridgeState, SystemFields};
 use swarm_proto::v1;
 
-use super::live_changes::{apply, find_changeable};
+use super::live_changes::{apply, find_single};
 use crate::call::ApiCall;
 use crate::container::Container;
 use crate::error::{Error, Result};
@@ -29,7 +29,7 @@ pub async fn connect(call: ApiCall) -> Result {
     let docker::NetworkConnectRequest { container, endpoint_config } = call.json().await?;
     let (catalog, endpoint) = (call.cluster().catalog().await?, endpoint_config.unwrap_or_default());
     let network = network_name(&catalog, &call.id)?;
-    let container = find_changeable(call.cluster(), &container, "update --network-add").await?;
+    let container = find_single(call.cluster(), &container, "update --network-add").await?;
     let join = |spec: &mut v1::ServiceSpec| join(spec, &container, network, &endpoint, &catalog);
     let warnings = join(&mut container.service.spec.clone().unwrap_or_default())?.into_vec();
     apply(call.cluster(), &container, |spec| join(spec).map(drop)).await?;
@@ -46,7 +46,7 @@ pub async fn disconnect(call: ApiCall) -> Result {
     let docker::NetworkDisconnectRequest { container, force: _ } = call.json().await?;
     let catalog = call.cluster().catalog().await?;
     let network = network_name(&catalog, &call.id)?;
-    let container = find_changeable(call.cluster(), &container, "update --network-rm").await?;
+    let container = find_single(call.cluster(), &container, "update --network-rm").await?;
     apply(call.cluster(), &container, |spec| leave(spec, &container, network)).await?;
     empty(StatusCode::OK)
 }

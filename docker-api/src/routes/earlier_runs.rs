@@ -12,9 +12,7 @@ pub async fn log_requests(
     container: &Container,
     current: &v1::SubscribeLogsRequest,
 ) -> Result<Vec<v1::SubscribeLogsRequest>> {
-    let Some(newest) =
-        container.task.as_ref().filter(|_| container.is_standalone() || container.is_of_compose())
-    else {
+    let Some(newest) = container.task.as_ref().filter(|_| container.outlives_tasks()) else {
         return Ok(Vec::new());
     };
     let created_at = |task: &v1::Task| task.meta.map(|meta| meta.created_at);

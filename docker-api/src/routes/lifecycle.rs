@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use bollard_stubs::models as docker;
+use swarm_client::first_placement::{PLACEMENT_TIMEOUT, pin_to_node};
 use swarm_client::{ContainerState, control};
 use swarm_model::SystemFields;
 use swarm_proto::v1;
@@ -26,7 +27,6 @@ use crate::sessions::Sessions;
 use crate::task_stream::TaskStream;
 use crate::watch::Watch;
 
-pub const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a container may take to start, including the image pull.
 pub const START_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 const KILL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -36,8 +36,6 @@ pub const OUTPUT_READ_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 const LOG_READ_TIMEOUT: Duration = Duration::from_secs(5);
 const KEEP_INTERVAL: Duration = Duration::from_secs(4);
 
-static REPLICA_REMOVAL: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
-
 pub async fn edit_service(cluster: &Cluster, id: &str, change: impl Fn(&mut v1::ServiceSpec)) -> Result<()> {
     let change = |spec: &mut v1::ServiceSpec| {
         change(spec);
@@ -46,15 +44,15 @@ pub async fn edit_service(cluster: &Cluster, id: &str, change: impl Fn(&mut v1::
     try_edit_service(cluster, id, change).await.map(drop)
 }
 
-/// Changes a service's spec, and retries after a concurrent change. Returns the former spec and the new version.
+/// Changes a service's spec, and retries after a concurrent change. Returns the former spec and the new metadata.
 pub async fn try_edit_service(
     cluster: &Cluster,
     id: &str,
     change: impl Fn(&mut v1::ServiceSpec) -> Result<()>,
-) -> Result<(v1::ServiceSpec, u64)> {
+) -> Result<(v1::ServiceSpec, v1::Meta)> {
     let change = move |mut spec| std::future::ready(change(&mut spec).map(|()| spec));
     let edited = Box::pin(control::try_edit(cluster, cluster.service(id).await?, false, change)).await?;
-    Ok((edited.before, edited.service.meta.unwrap_or_default().version))
+    Ok((edited.before, edited.service.meta.unwrap_or_default()))
 }
 
 pub async fn start(call: ApiCall) -> Result {
@@ -81,8 +79,7 @@ pub async fn start(call: ApiCall) -> Result {
     let console = call.sessions().console(id);
     let _reading = console.output_reader_lock.read().await;
     let run_again = |spec: &mut v1::ServiceSpec| {
-        spec.labels.set_held(false);
-        super::first_placement::pin_to_node(spec);
+        pin_to_node(spec);
         spec.task.get_or_insert_default().force_update += u64::from(container.task.is_some());
     };
     control::start(cluster, &container.service, run_again).await?;
@@ -313,22 +310,19 @@ pub async fn remove(call: ApiCall) -> Result {
             )));
         }
         terminate(call.cluster(), &container, StopOptions::default()).await?;
-    } else if !container.is_standalone() && !container.is_of_compose() {
+    } else if !container.outlives_tasks() {
         return Err(Error::conflict(format!(
             "cannot remove container {name}: it belongs to a service, and the cluster removes a service's \
              stopped containers automatically"
         )));
     }
     if container.is_of_compose() {
-        // Docker's client removes several containers at once, and each removal depends on the replicas that are left.
-        let _lock = REPLICA_REMOVAL.lock().await;
-        let service = Arc::new(call.cluster().service(&container.service.id).await?);
-        Box::pin(replicas::remove(call.cluster(), &Container { service, ..container })).await?;
+        Box::pin(replicas::remove(call.cluster(), &container)).await?;
     } else if container.is_standalone() {
         none_if_not_found(remove_after_logs(call.cluster(), call.sessions(), container.id()).await)?;
-        if call.query_flag("v") {
-            anonymous_volumes::remove(call.cluster(), &container).await?;
-        }
+    }
+    if call.query_flag("v") && container.outlives_tasks() {
+        anonymous_volumes::remove(call.cluster(), &container).await?;
     }
     empty(StatusCode::NO_CONTENT)
 }
@@ -338,13 +332,24 @@ pub async fn prune(call: ApiCall) -> Result {
     let until = filters.until_micros()?;
     let (mut deleted, mut reclaimed_bytes) = (Vec::new(), 0u64);
     for container in Container::list(call.cluster(), |state| !state.is_up()).await? {
-        let is_stopped = container.service.is_stopped();
-        let is_finished =
-            is_stopped || container.state() == ContainerState::Exited && !has_restart_policy(&container);
+        let is_stopped = container.service.is_stopped()
+            || swarm_client::container::stopped_slots(&container.service).contains(&container.slot);
+        // The cluster also stops replicas, e.g. to let them sleep or to move them.
+        let has_exited_itself = container.is_standalone()
+            || container.task.iter().any(|it| it.desired() == v1::DesiredState::Running);
+        let is_finished = is_stopped
+            || container.state() == ContainerState::Exited
+                && has_exited_itself
+                && !has_restart_policy(&container);
         let is_old = container.created_at() < until;
-        if container.is_standalone() && is_finished && is_old && filters.should_prune(&container.labels()) {
+        if container.outlives_tasks() && is_finished && is_old && filters.should_prune(&container.labels()) {
             let bytes = archive::layer_bytes(call.cluster(), &container).await;
-            if none_if_not_found(call.cluster().remove_service(container.id()).await)?.is_some() {
+            let removed = match container.is_of_compose() {
+                true => Box::pin(replicas::remove(call.cluster(), &container)).await,
+                false => call.cluster().remove_service(container.id()).await,
+            };
+            let is_in_use = removed.as_ref().is_err_and(|it| it.status == StatusCode::CONFLICT);
+            if !is_in_use && none_if_not_found(removed)?.is_some() {
                 deleted.push(container.id().to_owned());
                 reclaimed_bytes = reclaimed_bytes.saturating_add(bytes);
             }

@@ -6,6 +6,9 @@ use axum::http::StatusCode;
 use bollard_stubs::models as docker;
 use serde_json::{Value, json};
 use swarm_client::ContainerState;
+use swarm_client::container::{is_outdated, replica_count};
+use swarm_model::SystemFields;
+use swarm_model::standalone::LIVE_REPLICAS_FORMAT;
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 use tokio::time::timeout;
@@ -26,9 +29,12 @@ use crate::watch::Watch;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Finds a container that can be changed. `command` is the alternative for a service's container.
-pub async fn find_changeable(cluster: &Cluster, name: &str, command: &str) -> Result<Container> {
+async fn find_changeable(cluster: &Cluster, name: &str, command: &str) -> Result<Container> {
     let container = Container::find(cluster, name).await?;
-    if !container.is_standalone() {
+    let is_replica = container.is_of_compose() && container.spec.restart.is_some_and(|it| it.in_place);
+    if is_replica {
+        check_replica(cluster, &container).await?;
+    } else if !container.is_standalone() {
         return Err(Error::conflict(format!(
             "cannot change container {}: it belongs to a service; use `docker service {command}`",
             container.name()
@@ -40,14 +46,54 @@ pub async fn find_changeable(cluster: &Cluster, name: &str, command: &str) -> Re
     Ok(container)
 }
 
+async fn check_replica(cluster: &Cluster, container: &Container) -> Result<()> {
+    let reason = if cluster.settings().await?.state_format() < LIVE_REPLICAS_FORMAT {
+        "until all nodes are upgraded"
+    } else if container.task.iter().any(|it| is_outdated(&container.service, it)) {
+        "while its service is being updated"
+    } else {
+        return Ok(());
+    };
+    Err(Error::conflict(format!("cannot change container {} {reason}", container.name())))
+}
+
+/// Like [`find_changeable`], for a change that must not reach the other replicas.
+pub async fn find_single(cluster: &Cluster, name: &str, command: &str) -> Result<Container> {
+    let container = find_changeable(cluster, name, command).await?;
+    if container.is_of_compose() && replica_count(&container.service) > 1 {
+        return Err(Error::conflict(format!(
+            "cannot change only {}: the replicas of a service share one definition; change the Compose file",
+            container.name()
+        )));
+    }
+    Ok(container)
+}
+
+/// Applies `change`, and for a replica tells the managers to keep the tasks.
+fn change_live(
+    spec: &mut v1::ServiceSpec,
+    change: impl Fn(&mut v1::ServiceSpec) -> Result<()>,
+) -> Result<()> {
+    if !spec.labels.has_containers() {
+        return change(spec);
+    }
+    // A service's record of spellings has another form than a container's.
+    let (count, record) = (spec.labels.live_changes().unwrap_or(0), std::mem::take(&mut spec.docker_as_sent));
+    change(spec)?;
+    spec.docker_as_sent = record;
+    spec.labels.set_live_changes(Some(count.saturating_add(1)));
+    Ok(())
+}
+
 /// Changes the container's spec, and waits until a running container has it. A change that fails there is undone.
 pub async fn apply(
     cluster: &Cluster,
     container: &Container,
     change: impl Fn(&mut v1::ServiceSpec) -> Result<()>,
 ) -> Result<()> {
-    let id = container.id();
-    let (before, version) = try_edit_service(cluster, id, change).await?;
+    let (id, service) = (container.id(), &container.service.id);
+    let (before, meta) = try_edit_service(cluster, service, |spec| change_live(spec, &change)).await?;
+    let version = if container.is_standalone() { meta.version } else { meta.updated_at };
     let is_applied =
         |it: &Container| it.state() != ContainerState::Running || it.status().settings_version >= version;
     let applied = wait_for_report(cluster, container, is_applied).await?;
@@ -60,8 +106,9 @@ pub async fn apply(
         let run = spec.task.as_ref().map_or(0, |task| task.force_update);
         *spec = v1::ServiceSpec { stopped: spec.stopped, ..before.clone() };
         spec.task.get_or_insert_default().force_update = run;
+        Ok(())
     };
-    edit_service(cluster, id, undo).await?;
+    try_edit_service(cluster, service, |spec| change_live(spec, undo)).await?;
     Err(Error::failed(format!("Cannot update container {id}: {}", failed.status().error)))
 }
 
@@ -79,9 +126,13 @@ pub async fn wait_for_report(
 pub async fn rename(call: ApiCall) -> Result {
     let (cluster, name) = (call.cluster(), call.required_query("name")?.trim_start_matches('/'));
     cluster.require_upgraded_nodes("rename a container").await?;
-    let container = find_changeable(cluster, &call.id, "create").await?;
+    let container = find_single(cluster, &call.id, "create").await?;
     if container.name() == name {
         return Err(Error::invalid("Renaming a container with the same name as its current name"));
+    }
+    if container.is_of_compose() {
+        Box::pin(rename_replica(cluster, &container, name.to_owned())).await?;
+        return empty(StatusCode::NO_CONTENT);
     }
     match edit_service(cluster, container.id(), |spec| name.clone_into(&mut spec.name)).await {
         Err(error) if error.status == StatusCode::CONFLICT => {
@@ -89,6 +140,23 @@ pub async fn rename(call: ApiCall) -> Result {
         }
         renamed => renamed.and_then(|()| empty(StatusCode::NO_CONTENT)),
     }
+}
+
+async fn rename_replica(cluster: &Cluster, container: &Container, name: String) -> Result<()> {
+    let is_allowed = |it: char| it.is_ascii_alphanumeric() || "_.-".contains(it);
+    if !name.starts_with(|it: char| it.is_ascii_alphanumeric()) || !name.chars().all(is_allowed) {
+        return Err(Error::invalid(format!(
+            "invalid container name {name:?}: use letters, digits, '_', '.' and '-'"
+        )));
+    }
+    if let Some(conflict) = name_conflict_error(cluster, &name).await {
+        return Err(conflict);
+    }
+    apply(cluster, container, |spec| {
+        spec.labels.set_container_name(Some(&name));
+        Ok(())
+    })
+    .await
 }
 
 pub async fn set_paused(call: ApiCall, is_paused: bool) -> Result {
@@ -118,11 +186,20 @@ pub async fn update(call: ApiCall) -> Result {
     let container = find_changeable(call.cluster(), &call.id, "update").await?;
     let change = |spec: &mut v1::ServiceSpec| {
         // A new restart policy must not start an exited container.
-        spec.stopped |=
-            container.state() == ContainerState::Exited && spec.task.as_ref() == Some(&*container.spec);
+        spec.stopped |= container.is_standalone()
+            && container.state() == ContainerState::Exited
+            && spec.task.as_ref() == Some(&*container.spec);
         update_spec(spec, &body).map(drop)
     };
-    let warnings = update_spec(&mut container.service.spec.clone().unwrap_or_default(), &body)?;
+    let mut warnings = update_spec(&mut container.service.spec.clone().unwrap_or_default(), &body)?;
+    if container.is_of_compose()
+        && changed_options(&body).iter().any(|it| it.0 == "RestartPolicy" && it.1["Name"] != "no")
+    {
+        Box::pin(super::replicas::stop_exited(call.cluster(), &container)).await?;
+    }
+    if replica_count(&container.service) > 1 {
+        warnings.push(format!("the change applies to all replicas of {}", container.service.name()));
+    }
     apply(call.cluster(), &container, change).await?;
     json(docker::ContainerUpdateResponse { warnings: Some(warnings.into_vec()) })
 }
@@ -136,7 +213,7 @@ fn update_spec(spec: &mut v1::ServiceSpec, body: &docker::ContainerUpdateBody) -
         .map_err(|error| Error::invalid(format!("invalid container options: {error}")))?;
     let task = spec.task.get_or_insert_default();
     let (limits, options) = (task.limits.get_or_insert_default(), task.container.get_or_insert_default());
-    for (key, _) in &changes {
+    for (key, value) in &changes {
         match key.as_str() {
             "NanoCpus" | "CpuQuota" | "CpuPeriod" => {
                 (limits.cpu_nanos, options.cpu_period) = from_docker::cpu_limit(&host)?
@@ -148,7 +225,11 @@ fn update_spec(spec: &mut v1::ServiceSpec, body: &docker::ContainerUpdateBody) -
             "CpusetCpus" => str_or_empty(&host.cpuset_cpus).clone_into(&mut options.cpuset_cpus),
             "CpusetMems" => str_or_empty(&host.cpuset_mems).clone_into(&mut options.cpuset_mems),
             "BlkioWeight" => options.blkio_weight = host.blkio_weight.unwrap_or(0).into(),
-            _ => task.restart = Some(from_docker::restart_policy(&host)?),
+            _ => {
+                task.restart = Some(from_docker::restart_policy(&host)?);
+                let is_unless_stopped = value["Name"] == "unless-stopped";
+                spec.labels.set_unless_stopped(is_unless_stopped && spec.labels.has_containers());
+            }
         }
     }
     let mut sent = run::read_back(spec);

@@ -3,22 +3,28 @@
 use std::collections::BTreeSet;
 
 use swarm_client::container::{exit_code, is_up};
-use swarm_client::{Watch, control};
+use swarm_client::first_placement::PLACEMENT_TIMEOUT;
+use swarm_client::{ContainerState, Watch, control};
 use swarm_model::SystemFields;
 use swarm_proto::v1;
 
-use super::lifecycle::{PLACEMENT_TIMEOUT, START_TIMEOUT, edit_service};
+use super::lifecycle::{START_TIMEOUT, edit_service};
 use crate::cluster::Cluster;
 use crate::container::{Container, compose};
 use crate::error::{Error, Result};
 
+/// Docker's client removes several containers at once, and each removal depends on the replicas that are left.
+static REMOVAL_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
 /// Includes the replicas on nodes that the caller does not see.
 async fn slots(cluster: &Cluster, container: &Container) -> Result<(Watch, BTreeSet<u32>)> {
     let watch = Watch::service(cluster, &container.service.id).await?;
-    let state = compose::state_of(&container.service, &Vec::from_iter(watch.tasks.values().cloned()));
-    let slots = BTreeSet::from_iter(state.containers_of(&container.service).iter().map(|it| it.slot));
+    let service = watch.services.get(&container.service.id).unwrap_or(&container.service);
+    let state = compose::state_of(service, &Vec::from_iter(watch.tasks.values().cloned()));
+    let slots = BTreeSet::from_iter(state.containers_of(service).iter().map(|it| it.slot));
     if slots.len() > 1
-        && cluster.clusters().get(v1::GetClusterRequest {}).await?.into_inner().state_format < Some(16)
+        && cluster.clusters().get(v1::GetClusterRequest {}).await?.into_inner().state_format
+            < Some(swarm_model::standalone::LIVE_REPLICAS_FORMAT)
     {
         return Err(Error::conflict("cannot change a single replica until swarmd is upgraded on all nodes"));
     }
@@ -31,6 +37,20 @@ pub async fn stop(cluster: &Cluster, container: &Container) -> Result<()> {
         control::set_slot_stopped(spec, &slots, container.slot, true)
     })
     .await
+}
+
+/// Marks the replicas that have exited by themselves as stopped, so that a new restart policy does not start them.
+pub async fn stop_exited(cluster: &Cluster, container: &Container) -> Result<()> {
+    let (watch, _) = slots(cluster, container).await?;
+    let state = compose::state_of(&container.service, &Vec::from_iter(watch.tasks.into_values()));
+    for it in state.containers_of(&container.service) {
+        if it.state == ContainerState::Exited
+            && it.task.is_some_and(|it| it.desired() == v1::DesiredState::Running)
+        {
+            stop(cluster, &Container { slot: it.slot, ..container.clone() }).await?;
+        }
+    }
+    Ok(())
 }
 
 pub async fn start(cluster: &Cluster, container: &Container) -> Result<()> {
@@ -71,7 +91,19 @@ pub async fn start(cluster: &Cluster, container: &Container) -> Result<()> {
 
 /// Scales the service down by this replica, or removes the service with its last one.
 pub async fn remove(cluster: &Cluster, container: &Container) -> Result<()> {
+    let _lock = REMOVAL_LOCK.lock().await;
     let ((mut watch, mut slots), slot) = (slots(cluster, container).await?, container.slot);
+    if watch.tasks.values().any(|it| {
+        it.slot == slot
+            && it.is_live()
+            && it.desired() == v1::DesiredState::Running
+            && it.id != container.task_id()
+    }) {
+        return Err(Error::conflict(format!(
+            "cannot remove container {}: it was started again",
+            container.name()
+        )));
+    }
     slots.remove(&slot);
     if slots.is_empty() {
         cluster.remove_service(&container.service.id).await?;

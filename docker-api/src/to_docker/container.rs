@@ -8,6 +8,7 @@ use std::net::Ipv4Addr;
 use bollard_stubs::models as docker;
 use serde_json::{Value, json};
 use swarm_client::ContainerState;
+use swarm_model::SystemFields;
 use swarm_model::embed_in_ipv6;
 use swarm_proto::v1;
 
@@ -30,7 +31,10 @@ pub fn own_spec(container: &Container) -> v1::ServiceSpec {
     if let Some(primary) = container.task.as_ref().and_then(|task| non_default(&task.network_of)) {
         task.container.get_or_insert_default().network_of = primary;
     }
+    let mut labels = std::collections::BTreeMap::new();
+    labels.set_bridge(service.and_then(|it| it.labels.bridge()));
     v1::ServiceSpec {
+        labels,
         task: Some(task),
         ports: container.service.ports.clone(),
         exposed_ports: service.map(|spec| spec.exposed_ports.clone()).unwrap_or_default(),
@@ -115,6 +119,11 @@ pub fn inspect(
     if let Some(fields) = request.as_object_mut() {
         fields.remove("NetworkingConfig");
         details["HostConfig"] = fields.remove("HostConfig").unwrap_or_default();
+    }
+    if container.service.spec.iter().any(|it| it.labels.is_unless_stopped())
+        && details["HostConfig"]["RestartPolicy"]["Name"] == "always"
+    {
+        details["HostConfig"]["RestartPolicy"]["Name"] = json!("unless-stopped");
     }
     for link in details["HostConfig"]["Links"].as_array_mut().into_iter().flatten() {
         let (name, alias) = parse_link(link.as_str().unwrap_or_default());

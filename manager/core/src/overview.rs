@@ -14,6 +14,7 @@ mod autoscale;
 mod capacity;
 mod certificates;
 mod cluster;
+mod docker_binds;
 mod ejections;
 mod explain;
 mod failovers;

@@ -159,6 +159,7 @@ impl Run<'_> {
                 }
                 self.on_engines(Action::Start).await
             }
+            AdoptionPhase::CheckingDocker => self.on_engines(Action::CheckRunning).await,
             AdoptionPhase::Cleaning => self.remove_volumes().await,
             AdoptionPhase::Adopted | AdoptionPhase::Returned => Ok(()),
         }

@@ -4,7 +4,7 @@ use swarm_model::{Stack, SystemFields};
 use swarm_proto::v1;
 use v1::update_status::State as UpdateState;
 
-use crate::standalone::is_standalone;
+use crate::standalone::{is_standalone, never_started};
 
 pub const SERVICE_LABEL: &str = "com.docker.compose.service";
 pub const ONE_OFF_LABEL: &str = Stack::COMPOSE_ONE_OFF_LABEL;
@@ -223,6 +223,6 @@ fn slot_state<'a>(service: &v1::Service, tasks: &[&'a v1::Task]) -> (Option<&'a 
             (Some(run), ContainerState::Restarting)
         }
         Some(run) => (Some(run), ContainerState::Exited),
-        None => (last, ContainerState::Created),
+        None => (last.filter(|it| !has_containers(service) || !never_started(it)), ContainerState::Created),
     }
 }

@@ -54,7 +54,7 @@ pub async fn try_edit<E: From<Status>, F: Future<Output = Result<v1::ServiceSpec
     }
 }
 
-async fn edit(
+pub(crate) async fn edit(
     api: &Api,
     service: &v1::Service,
     change: impl Fn(&mut v1::ServiceSpec),
@@ -79,6 +79,7 @@ pub async fn start(
 ) -> Result<Edited, Status> {
     edit(api, service, |spec| {
         spec.stopped = false;
+        spec.labels.set_held(false);
         spec.labels.set_stopped_slots([].into());
         prepare(spec);
     })
@@ -90,6 +91,7 @@ pub fn set_slot_stopped(spec: &mut v1::ServiceSpec, slots: &BTreeSet<u32>, slot:
     let mut stopped = if spec.stopped { slots.clone() } else { spec.labels.stopped_slots() };
     stopped.retain(|it| *it != slot && slots.contains(it));
     stopped.extend(is_stopped.then_some(slot));
+    spec.labels.set_held(false);
     spec.stopped = stopped.is_superset(slots);
     spec.labels.set_stopped_slots(if spec.stopped { BTreeSet::new() } else { stopped });
 }

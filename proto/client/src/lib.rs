@@ -4,6 +4,7 @@
 mod api;
 pub mod container;
 pub mod control;
+pub mod first_placement;
 mod project;
 pub mod standalone;
 pub mod watch;

@@ -67,7 +67,13 @@ impl ProjectState {
             slots.entry(task.slot).or_default().push(task);
         }
         let missing = (replica_count(service) as usize).saturating_sub(slots.len());
-        let free: Vec<u32> = (1..).filter(|slot| !slots.contains_key(slot)).take(missing).collect();
+        let first = slots
+            .keys()
+            .next_back()
+            .copied()
+            .filter(|_| crate::container::has_containers(service))
+            .unwrap_or(1);
+        let free: Vec<u32> = (first..).filter(|slot| !slots.contains_key(slot)).take(missing).collect();
         slots.extend(free.into_iter().map(|slot| (slot, Vec::new())));
         slots.into_iter().map(|(slot, tasks)| Container::of_slot(service, slot, &tasks)).collect()
     }

@@ -22,6 +22,9 @@ pub struct Adoption {
     pub copies_back: bool,
     /// The services that ran when the way back stopped them.
     pub stopped_services: Vec<String>,
+    /// Whether a container did not keep running after the way back.
+    #[serde(default)]
+    pub has_docker_failed: bool,
 }
 
 impl Adoption {
@@ -78,6 +81,9 @@ pub struct AdoptedContainer {
     pub restart_policy: String,
     pub max_retries: u32,
     pub was_running: bool,
+    /// Whether the container was already unhealthy or crashing.
+    #[serde(default)]
+    pub was_failing: bool,
     /// The length of the container's longest chain of dependencies.
     pub depth: u32,
     /// Whether another container waits until this one is healthy.
@@ -112,6 +118,8 @@ pub enum AdoptionPhase {
     ResumingTasks,
     /// The stack is removed, the copies replace Docker's data, and its containers start.
     StartingDocker,
+    /// A failure is only recorded, because Docker may already have accepted writes.
+    CheckingDocker,
     /// The cluster's volumes move to the trash.
     Cleaning,
     Returned,
@@ -130,7 +138,8 @@ impl AdoptionPhase {
             Self::AwaitingTasks | Self::ResumingTasks | Self::Adopted => Self::Adopted,
             Self::CopyingBack => Self::StoppingTasks,
             Self::StoppingTasks => Self::StartingDocker,
-            Self::StartingDocker => Self::Cleaning,
+            Self::StartingDocker => Self::CheckingDocker,
+            Self::CheckingDocker => Self::Cleaning,
             Self::Cleaning | Self::Returned => Self::Returned,
         }
     }
@@ -138,7 +147,7 @@ impl AdoptionPhase {
     /// A failure leads towards the side that has the newest data. The same phase means a retry.
     pub fn after_failure(self, is_deployed: bool) -> Self {
         match self {
-            Self::Copying => Self::Cleaning,
+            Self::Copying | Self::CheckingDocker => Self::Cleaning,
             Self::Deploying if is_deployed => Self::CopyingBack,
             Self::StoppingDocker | Self::Deploying => Self::StartingDocker,
             Self::AwaitingTasks => Self::CopyingBack,
@@ -161,6 +170,7 @@ impl AdoptionPhase {
             Self::StoppingTasks => "stopping the services",
             Self::ResumingTasks => "starting the services again",
             Self::StartingDocker => "starting Docker's containers",
+            Self::CheckingDocker => "checking that Docker's containers keep running",
             Self::Cleaning => "removing the cluster's copies of the volumes",
             Self::Returned => "the project is in Docker",
         }
@@ -174,4 +184,21 @@ pub struct DockerObjects {
     pub volumes: Vec<String>,
     /// The Compose projects and stacks with a running container.
     pub projects: Vec<String>,
+    pub binds: Vec<DockerBind>,
+}
+
+/// A directory with data that a container of a project mounts for writing.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct DockerBind {
+    /// With the project's prefix.
+    pub service: String,
+    pub source: String,
+    /// The source without symbolic links.
+    pub real_source: String,
+    pub target: String,
+    pub is_running: bool,
+}
+
+impl DockerObjects {
+    pub const MAX_BINDS: usize = 256;
 }

@@ -20,6 +20,14 @@ impl ServiceSpec {
             && self.update_order(&self.update) == UpdateOrder::StopFirst
     }
 
+    /// Whether the tasks use the network, programs or devices of their host, so that another node may not do.
+    pub fn needs_its_host(&self) -> bool {
+        let container = &self.task.container;
+        container.host_network
+            || !container.devices.is_empty()
+            || container.hosts.iter().any(|it| it.1 == crate::ContainerSpec::HOST_GATEWAY)
+    }
+
     /// Whether two tasks of a slot would compete for a volume, a directory or a port of their node.
     pub fn replacement_conflicts(&self) -> bool {
         self.keeps_data()

@@ -88,7 +88,8 @@ mod volume_hold;
 mod volume_host_path;
 
 pub use adoption::{
-    AdoptedContainer, AdoptedEngine, AdoptedService, Adoption, AdoptionPhase, AdoptionPlan, DockerObjects,
+    AdoptedContainer, AdoptedEngine, AdoptedService, Adoption, AdoptionPhase, AdoptionPlan, DockerBind,
+    DockerObjects,
 };
 pub use autoscale::Autoscale;
 pub use backup::{

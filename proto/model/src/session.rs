@@ -306,8 +306,9 @@ pub struct Assignment {
     /// [`crate::Volume::file_rollback`] by volume name. These are live settings.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub file_rollbacks: BTreeMap<String, crate::Delivery>,
-    /// The service's version if it is a standalone container, whose live settings may change. Otherwise 0. It is not
-    /// stored, so a new agent process applies the settings again.
+    /// The service's version if it is a standalone container, whose live settings may change. Otherwise the time of
+    /// the last live change or rollback of files, in microseconds, or 0. It is not stored,
+    /// so a new agent process applies the settings again.
     #[serde(skip)]
     pub settings_version: u64,
 }

@@ -1,12 +1,15 @@
 //! The services that `docker run` creates, and the settings that change without a new task.
 //!
 //! These *live settings* are not versioned: the store copies them into every revision, so all revisions still produce the
-//! same tasks, and the agent applies them to the running container.
+//! same tasks, and the agent applies them to the running container. The replicas of exact mode change in the same way, but
+//! only in an update that raises [`SystemFields::live_changes`].
 
 use crate::{Assignment, BridgeState, Limits, ServiceMode, ServiceSpec, Stack, SystemFields};
 
 /// The first state format with live settings.
 pub const LIVE_SETTINGS_FORMAT: u32 = 14;
+/// The first state format in which the replicas of exact mode have them.
+pub const LIVE_REPLICAS_FORMAT: u32 = 16;
 
 /// Whether a container is on Docker's `bridge` network, which stands for the gateway network. Without a stated value, a
 /// container is on `bridge` only if it has no other network.
@@ -37,11 +40,20 @@ impl ServiceSpec {
     pub fn changes_live_to(&self, next: &Self) -> bool {
         self.is_standalone() && next.is_standalone() && self.with_live_settings_of(next).task == next.task
     }
+
+    /// Whether `next` requests a live change of the replicas, and contains nothing that needs a revision.
+    pub fn changes_replicas_live_to(&self, next: &Self) -> bool {
+        next.labels.live_changes() > self.labels.live_changes()
+            && [self, next].iter().all(|it| it.labels.has_containers() && it.keeps_identity())
+            && self.labels.kept_revision() == next.labels.kept_revision()
+            && Self { labels: next.labels.clone(), stopped: next.stopped, ..self.with_live_settings_of(next) }
+                == *next
+    }
 }
 
 impl Assignment {
-    pub fn is_standalone(&self) -> bool {
-        self.settings_version > 0
+    pub fn has_live_settings(&self) -> bool {
+        self.settings_version > 0 || self.service_labels.has_containers()
     }
 
     /// Whether the task may connect to external hosts even if all its networks are internal.

@@ -70,6 +70,12 @@ fields! {
     removed_slot, set_removed_slot: Option<u64> = "swarm.removed-slot";
     /// The newest revision whose tasks need no update, because `up --no-recreate` has added replicas beside them.
     kept_revision, set_kept_revision: Option<u64> = "swarm.kept-revision";
+    /// The hash of the service's definition that `compose config --hash` prints.
+    config_hash, set_config_hash: Option<&String> = "swarm.config-hash";
+    /// Whether the restart policy was spelled `unless-stopped`.
+    is_unless_stopped, set_unless_stopped: bool = "swarm.unless-stopped";
+    /// How often commands such as `docker update` have changed the replicas. See [`crate::standalone`].
+    live_changes, set_live_changes: Option<u64> = "swarm.live-changes";
 
     // Images.
     /// The names of the arguments with which `compose build` overrode the files. `up` does not rebuild such an image

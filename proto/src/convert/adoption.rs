@@ -3,14 +3,14 @@
 enums! {
     AdoptionPhase: "phase" {
         Copying, StoppingDocker, Deploying, AwaitingTasks, Adopted, CopyingBack, StoppingTasks, ResumingTasks,
-        StartingDocker, Cleaning, Returned
+        StartingDocker, CheckingDocker, Cleaning, Returned
     };
 }
 
 messages! {
-    Adoption { plan, phase, request, since, failure, obstacle, copies_back, stopped_services }
+    Adoption { plan, phase, request, since, failure, obstacle, copies_back, stopped_services, has_docker_failed }
     AdoptionPlan { engines, running, timeout as timeout_micros }
     AdoptedEngine { node, containers, services, volumes, writers }
-    AdoptedContainer { name, restart_policy, max_retries, was_running, depth, is_awaited }
+    AdoptedContainer { name, restart_policy, max_retries, was_running, was_failing, depth, is_awaited }
     AdoptedService { name, was_running, data_node, anonymous_volumes }
 }

@@ -57,6 +57,24 @@ impl Runtime {
         self.start_linked(spec, linked)
     }
 
+    /// Whether a container with this ID was started and not removed.
+    #[must_use]
+    pub fn exists(&self, id: &str) -> bool {
+        self.directory(id).path().exists()
+    }
+
+    /// Creates an exited container that has run no command, for [`Self::start_idle_on`].
+    pub fn create_exited(&self, spec: ContainerSpec) -> io::Result<()> {
+        let id = spec.id.clone();
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(self.directory(&id).path());
+        if let Err(error) = self.start_linked(spec, created) {
+            self.remove(&id).map_err(io::Error::other)?;
+            return Err(io::Error::other(error));
+        }
+        self.kill_container(&id).map_err(io::Error::other)?;
+        self.sync_writable_layer(&id).map(drop)
+    }
+
     fn start_linked(&self, spec: ContainerSpec, linked: io::Result<()>) -> Result<Container, StartError> {
         linked.and_then(|()| File::create(self.directory(&spec.id).join(IDLE_MARKER))).map_err(|source| {
             StartError::Prepare { id: spec.id.clone(), step: "its writable layer", source }

@@ -27,7 +27,6 @@ use crate::failure::{Failure, FailureCode, Result};
 use inventory::{Inventory, text};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-const CRASH_CHECK_DELAY: Duration = Duration::from_secs(2);
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long the command waits for a step that the leader keeps retrying.
 const OBSTACLE_TIMEOUT: Duration = Duration::from_mins(1);
@@ -109,8 +108,7 @@ async fn undo(client: &Client, name: &str, args: &AdoptArgs) -> Result<()> {
         return Err(Failure::failed(format!("project {name} was not adopted from Docker")));
     };
     if before.phase == AdoptionPhase::Returned {
-        eprintln!("{name} is already back in Docker");
-        return Ok(());
+        return report_earlier_return(client, name, before).await;
     }
     if !args.force && before.phase == AdoptionPhase::Adopted {
         check_swarm_images(client, name).await?;
@@ -154,23 +152,29 @@ async fn undo(client: &Client, name: &str, args: &AdoptArgs) -> Result<()> {
         })
         .await?;
     report(name, follow(client, name).await?, AdoptionPhase::Returned)?;
-    tokio::time::sleep(CRASH_CHECK_DELAY).await;
-    let docker = read_docker(client, name, Vec::new()).await?;
-    let started = || before.plan.engines.iter().flat_map(|it| &it.containers).filter(|it| it.was_running);
-    if let Some(failed) =
-        docker.containers().find(|it| !it.is_working() && started().any(|own| own.name == it.name()))
-    {
-        return Err(Failure::failed(format!(
-            "Docker's container {} has failed after its start",
-            failed.name()
-        ))
-        .hint(format!("on {}: docker logs {}", failed.engine.host, failed.name())));
-    }
-    if !is_running(&docker, &before) {
+    if !is_running(&read_docker(client, name, Vec::new()).await?, &before) {
         eprintln!(
             "warning: {name} IS NOT RUNNING; start it with docker compose up -d, or docker stack deploy"
         );
     }
+    Ok(())
+}
+
+/// Repeats the failure of the way back, unless the project has recovered since.
+async fn report_earlier_return(client: &Client, name: &str, before: Adoption) -> Result<()> {
+    if before.has_docker_failed {
+        let docker = read_docker(client, name, Vec::new()).await?;
+        let works = |service: &String| {
+            docker
+                .current(service.strip_prefix(&format!("{name}_")).unwrap_or(service))
+                .iter()
+                .any(|it| it.is_working())
+        };
+        if !before.plan.running.iter().all(works) {
+            return report(name, Some(before), AdoptionPhase::Returned);
+        }
+    }
+    eprintln!("{name} is already back in Docker");
     Ok(())
 }
 
@@ -265,7 +269,10 @@ fn report(name: &str, record: Option<Adoption>, goal: AdoptionPhase) -> Result<(
     let cause =
         if record.failure.is_empty() { "another command has reversed the move" } else { &record.failure };
     match (record.phase == AdoptionPhase::Adopted, record.phase == goal) {
-        (false, true) => eprintln!("{name} is back in Docker"),
+        (false, true) if !record.has_docker_failed => eprintln!("{name} is back in Docker"),
+        (false, true) => {
+            return Err(Failure::failed(format!("{name} is back in Docker, but may be down")).cause(cause));
+        }
         (true, true) if record.failure.is_empty() => {
             eprintln!("{name} has moved to the cluster   undo: swarmctl adopt --undo {name}")
         }

@@ -6,6 +6,7 @@ use std::io;
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
+use sha2::{Digest, Sha256};
 use swarm_compose::{LoadOptions, MAX_FILE_BYTES, PreviewOptions, Project, SkippedSteps, text_file};
 
 use crate::cli::ProjectArgs;
@@ -115,4 +116,10 @@ pub fn open_selected_partly(
 /// The name and directory of the Compose project that the current directory belongs to.
 pub fn project_directory() -> Option<(String, String)> {
     open(&ProjectArgs::default()).ok().map(|project| (project.project_name, project.directory))
+}
+
+/// Returns the hash by which Compose detects a changed service.
+pub fn config_hash(service: &swarm_compose::Node) -> Result<String> {
+    let digest = Sha256::digest(swarm_compose::hashed_settings(service).map_err(to_failure)?);
+    Ok(digest.iter().map(|byte| format!("{byte:02x}")).collect())
 }

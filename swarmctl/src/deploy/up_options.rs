@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use swarm_compose::Project;
 use swarm_compose::cluster::{Content, Stack};
-use swarm_model::{DependencyCondition, FailureAction, RestartCondition};
+use swarm_model::{DependencyCondition, FailureAction, RestartCondition, SystemFields};
 use swarm_proto::v1;
 
 use super::pulled_images;
@@ -23,6 +23,11 @@ pub async fn apply(
     let options = &args.up;
     if args.images.pull != Pull::Always {
         pulled_images::apply(client, stack).await?;
+    }
+    for (name, service) in project.entries("services") {
+        if let Some(member) = stack.services.get_mut(name).filter(|it| it.spec.labels.has_containers()) {
+            member.spec.labels.set_config_hash(Some(&super::project::config_hash(service)?));
+        }
     }
     match &options.adopted {
         Some(facts) => apply_docker_facts(facts, stack),

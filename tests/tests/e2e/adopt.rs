@@ -197,6 +197,46 @@ fn changes_in_docker_after_an_adoption_are_reported_and_never_overwritten_silent
 }
 
 #[test]
+fn status_reports_a_directory_that_docker_writes_to_or_that_was_left_behind() {
+    let server = Server::start(1);
+    let project = "{name: shop, services: {db: {image: 'busybox:1', init: true, volumes: ['./dir:/dir']}}}";
+    server.cluster.load(&busybox_image("busybox:1"));
+    server.cluster.write("shop/compose.yaml", project);
+    server.cluster.write("shop/other.yaml", project.replace("./dir", "./other"));
+    server.ctl("shop", "up").assert_code(0);
+    server.cluster.ctl_ok("exec shop_db touch /dir/row");
+    server.compose("up --detach");
+    server.cluster.wait_text(1, "status", 1, "has a second writer");
+    for line in ["up --allow-second-writer", "up"] {
+        server.ctl("shop", line).assert_code(0);
+        server.cluster.wait_text(1, "status", 0, "also runs in Docker");
+    }
+    server.compose("stop");
+    server.ctl("shop", "down").assert_code(0);
+    server.ctl("shop", "up -f other.yaml").assert_code(0);
+    server.cluster.wait_text(1, "status", 0, "does not use that directory");
+}
+
+#[test]
+fn shared_data_stops_an_adoption_and_a_crash_after_the_way_back_is_reported() {
+    let server = Server::start(1).with_project();
+    for mount in ["shop_data:/shared", "shop_data:/shared:ro"] {
+        server.docker(&format!("run -d --init --name neighbour -v {mount} busybox:1"));
+        server.ctl("shop", "adopt --dry-run").assert_exit(1, "neighbour");
+        server.docker("rm -f neighbour");
+    }
+    server.cluster.write(
+        "shop/compose.yaml",
+        PROJECT.replace("sleep 1d", "[ -e /data/migrated ] && sleep 1 && exit 1; sleep 1d"),
+    );
+    server.compose("up --detach");
+    server.ctl("shop", "adopt").assert_code(0);
+    server.cluster.ctl_ok("exec shop_db touch /data/migrated");
+    server.ctl("shop", "adopt --undo").assert_exit(1, "shop-db-1 has failed after its start");
+    server.cluster.wait_text(1, "status", 0, "docker logs shop-db-1");
+}
+
+#[test]
 fn an_adoption_finishes_after_its_command_or_its_daemon_was_killed() {
     interrupt(&[(0, 1), (1, 0)]);
 }
@@ -282,6 +322,15 @@ fn a_swarm_stack_without_its_file_moves_in_from_the_node_of_each_task() {
     server.ctl("laptop", "up").assert_exit(0, "up to date");
 
     cluster.ctl_ok("exec shop_db sh -c 'echo new | tee /data/row >/anonymous/row'");
+    let rename_image = |from: &str, to: &str| {
+        for engine in [&server.docker, &other] {
+            engine.run(&format!("tag {from} {to}")).unwrap();
+            engine.run(&format!("rmi {from}")).unwrap();
+        }
+    };
+    rename_image("busybox:1", "hidden:1");
+    server.ctl("laptop", "adopt --undo").assert_exit(1, "image busybox:1 was removed");
+    rename_image("hidden:1", "busybox:1");
     server.ctl("laptop", "adopt --undo").assert_code(0);
     assert_eq!(in_docker(read), "row\nnew\nnew\nsesame\nsesame");
     assert_eq!(get_path(cluster.endpoint(2, 8080), "/row").unwrap().trim(), "new");

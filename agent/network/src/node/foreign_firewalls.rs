@@ -13,6 +13,7 @@ use crate::nft::read::{self, ListedChain};
 use crate::nft::{TABLE, foreign_rules};
 
 const FIREWALLD_TABLE: &str = "firewalld";
+const SAVE_TIMEOUT_SECONDS: &str = "5";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DroppingChain {
@@ -108,8 +109,9 @@ fn dropping_legacy_chain(interfaces: &[&str]) -> Option<DroppingChain> {
         .ok()
         .filter(|it| it.contains("filter"))?;
     let (program, saved) = ["iptables-legacy", "iptables"].into_iter().find_map(|program| {
-        let output =
-            std::process::Command::new(format!("{program}-save")).args(["-t", "filter"]).output().ok()?;
+        let mut save = std::process::Command::new("timeout");
+        save.args(["-s", "KILL", SAVE_TIMEOUT_SECONDS, &format!("{program}-save"), "-t", "filter"]);
+        let output = save.output().ok().filter(|it| it.status.success())?;
         Some((program, String::from_utf8_lossy(&output.stdout).into_owned()))
     })?;
     let matches =

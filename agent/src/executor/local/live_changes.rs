@@ -5,7 +5,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use swarm_agent_core::Event;
 use swarm_errors::chain;
-use swarm_model::{Assignment, TaskId};
+use swarm_model::{Assignment, SystemFields, TaskId};
 use swarm_runtime::Container;
 
 use super::LocalNode;
@@ -16,33 +16,40 @@ use crate::container::runtime_resources;
 /// Held while a pause starts or ends, so that the events have the order of the changes.
 static PAUSE_LOCK: Mutex<()> = Mutex::new(());
 
-pub(super) fn roll_back_files(node: Arc<LocalNode>, storage: Arc<Storage>, assignment: Arc<Assignment>) {
+pub(super) fn apply_settings(
+    node: Arc<LocalNode>,
+    data_path: Arc<DataPath>,
+    storage: Arc<Storage>,
+    assignment: Arc<Assignment>,
+) {
     node.task_tracker.clone().spawn(async move {
         let (task, version) = (assignment.task, assignment.settings_version);
+        let mut result = Ok(());
+        if assignment.file_rollbacks.is_empty() || assignment.service_labels.live_changes().is_some() {
+            result = set_limits_and_networks(&node, data_path, Arc::clone(&assignment)).await;
+        }
         let work = move || storage.volumes().roll_back_files(&assignment, storage.locks());
-        let result = tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string()).flatten();
+        let result =
+            tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string()).flatten().and(result);
         node.events.send(Event::SettingsApplied { task, version, result }).await;
     });
 }
 
-pub(super) fn apply_settings(node: Arc<LocalNode>, data_path: Arc<DataPath>, assignment: Arc<Assignment>) {
-    node.task_tracker.clone().spawn(async move {
-        let (task, version) = (assignment.task, assignment.settings_version);
-        let apply = async {
-            let container = node.tasks.container(task).ok_or("the container has exited")?;
-            node.tasks
-                .with_task(task, |local| local.reserved_bytes = assignment.spec.reservations.memory_bytes);
-            let network = data_path.ready_network().await?;
-            let work = move || {
-                let limits = container.set_resources(&runtime_resources(&assignment));
-                let networks = networks::reconnect(&data_path, &network, &assignment, &container);
-                limits.map_err(|error| chain(&error)).and(networks)
-            };
-            tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())?
-        };
-        let result: Result<(), String> = apply.await;
-        node.events.send(Event::SettingsApplied { task, version, result }).await;
-    });
+async fn set_limits_and_networks(
+    node: &LocalNode,
+    data_path: Arc<DataPath>,
+    assignment: Arc<Assignment>,
+) -> Result<(), String> {
+    let container = node.tasks.container(assignment.task).ok_or("the container has exited")?;
+    node.tasks
+        .with_task(assignment.task, |local| local.reserved_bytes = assignment.spec.reservations.memory_bytes);
+    let network = data_path.ready_network().await?;
+    let work = move || {
+        let limits = container.set_resources(&runtime_resources(&assignment));
+        let networks = networks::reconnect(&data_path, &network, &assignment, &container);
+        limits.map_err(|error| chain(&error)).and(networks)
+    };
+    tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())?
 }
 
 /// Pauses or unpauses a container and reports the change. This call blocks.

@@ -130,7 +130,17 @@ impl Admission<'_> {
         }
         let (phase, since) = (AdoptionPhase::Copying, self.now);
         let (failure, obstacle, stopped_services) = Default::default();
-        Ok(Adoption { plan, phase, request, since, failure, obstacle, copies_back: false, stopped_services })
+        Ok(Adoption {
+            plan,
+            phase,
+            request,
+            since,
+            failure,
+            obstacle,
+            copies_back: false,
+            stopped_services,
+            has_docker_failed: false,
+        })
     }
 
     fn undo_adoption(
@@ -148,7 +158,9 @@ impl Admission<'_> {
             CopyingBack | StoppingTasks if copies_back != current.copies_back => {
                 return Err(in_progress(stack, current));
             }
-            CopyingBack | StoppingTasks | StartingDocker | Cleaning | Returned => return Ok(current.clone()),
+            CopyingBack | StoppingTasks | StartingDocker | CheckingDocker | Cleaning | Returned => {
+                return Ok(current.clone());
+            }
         };
         let copies_back = copies_back && phase == CopyingBack;
         if copies_back {
@@ -218,6 +230,7 @@ impl Admission<'_> {
         };
         shorten(&mut failure, MAX_FAILURE_BYTES);
         next.phase = current.phase.after_failure(self.is_deployed(stack));
+        next.has_docker_failed |= current.phase == AdoptionPhase::CheckingDocker;
         next.copies_back |= next.phase == AdoptionPhase::CopyingBack;
         match current.failure.as_str() {
             _ if next.phase == current.phase => (next.obstacle, next.since) = (failure, current.since),

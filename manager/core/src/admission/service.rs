@@ -228,7 +228,7 @@ impl Admission<'_> {
         // As in Docker, a stopped container holds no ports. A number that the managers chose for a service stays.
         let has_fixed_ports = spec.labels.has_containers()
             && spec.ports.iter().all(|it| it.published.is_some() && it.mode == PortMode::Ingress);
-        if spec.stopped && (spec.labels.docker_container().is_some() || has_fixed_ports) || spec.is_held() {
+        if (spec.stopped || spec.is_held()) && (spec.labels.docker_container().is_some() || has_fixed_ports) {
             return Ok(Vec::new());
         }
         let ports =

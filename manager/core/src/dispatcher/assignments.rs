@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use swarm_model::{
     Assignment, AssignmentsDelta, DesiredState, ManagerMessage, MountKind, NetworkId, NodeId, PortMode,
-    PortSpec, Service, ServiceId, TableVersion, Task, TaskId, TaskNetwork, TaskSpec, WaivablePorts,
+    PortSpec, Service, ServiceId, SystemFields, TableVersion, Task, TaskId, TaskNetwork, TaskSpec,
+    WaivablePorts,
 };
 
 use super::image_pulls::ImagePulls;
@@ -165,6 +166,8 @@ impl Assignments {
         let required_ports = required_ports(store, service, task);
         let file_rollbacks = file_rollbacks(store, service, &spec);
         let last_rollback = file_rollbacks.values().map(|it| it.rollback).max().unwrap_or(0);
+        // The number of a rollback is a time too.
+        let last_change = service.spec.labels.live_changes().map_or(0, |_| service.updated_at.as_micros());
         Some(Assignment {
             task: task.id,
             service: service.id,
@@ -196,7 +199,11 @@ impl Assignments {
             is_wake: service
                 .sleep_state
                 .is_some_and(|it| service.updated_at < it.since && it.since <= task.created_at),
-            settings_version: if service.spec.is_standalone() { service.version } else { last_rollback },
+            settings_version: if service.spec.is_standalone() {
+                service.version
+            } else {
+                last_rollback.max(last_change)
+            },
             file_rollbacks,
         })
     }

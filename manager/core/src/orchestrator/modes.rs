@@ -60,7 +60,9 @@ pub(super) struct MissingSlots {
 pub(super) fn missing_slots(slots: &[Slot<'_>], clean: &[u32], input: &ServiceInput<'_>) -> MissingSlots {
     let mut used = UsedSlotNumbers::new(slots, clean, input.clean_slots);
     let (count, numbers) = match input.service.spec.mode {
-        ServiceMode::Replicated { replicas } => replicated::missing_slot_numbers(&mut used, replicas),
+        ServiceMode::Replicated { replicas } => {
+            replicated::missing_slot_numbers(&mut used, replicas, &input.service.spec)
+        }
         ServiceMode::Global | ServiceMode::GlobalJob => {
             global::missing_slot_numbers(&mut used, &input.global_slots)
         }
@@ -90,6 +92,10 @@ impl<'a> UsedSlotNumbers<'a> {
 
     fn count(&self) -> usize {
         self.numbers.len() + self.skipped_slots.len()
+    }
+
+    fn highest(&self) -> u32 {
+        self.numbers.clone().next_back().max(self.skipped_slots.clone().next_back().copied()).unwrap_or(0)
     }
 
     /// Whether a slot has this number. `number` must not be lower than in the previous call.

@@ -64,7 +64,7 @@ fn second_instances(view: &LeaderView<'_>) -> Vec<Problem> {
             ..Problem::new(format!("docker project {node} {name}"), subject(ObjectKind::Stack, name), "also runs in Docker", since, cause)
         })
     });
-    found.collect()
+    found.chain(super::docker_binds::findings(view)).collect()
 }
 
 pub(super) fn notices(view: &LeaderView<'_>, now: Timestamp) -> Vec<Problem> {

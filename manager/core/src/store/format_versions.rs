@@ -634,10 +634,10 @@ structs! {
         paths, files, is_from_ci, #[since(16, "")] deliveries, #[since(16, "")] home_node, #[since(16, "")] path_nodes
     }
     PathNodes { nodes }
-    Adoption { plan, phase, request, since, failure, obstacle, copies_back, stopped_services }
+    Adoption { plan, phase, request, since, failure, obstacle, copies_back, stopped_services, has_docker_failed }
     AdoptionPlan { engines, running, timeout }
     AdoptedEngine { node, containers, services, volumes, writers }
-    AdoptedContainer { name, restart_policy, max_retries, was_running, depth, is_awaited }
+    AdoptedContainer { name, restart_policy, max_retries, was_running, was_failing, depth, is_awaited }
     AdoptedService { name, was_running, data_node, anonymous_volumes }
     Delivery { before, after, rollback }
     FullUpload { newest_micros, bytes, digest }
@@ -659,7 +659,7 @@ enums! {
     StackState { Deploying, Done, Failed, RollingBack, RolledBack, Removing }
     AdoptionPhase {
         Copying, StoppingDocker, Deploying, AwaitingTasks, Adopted, CopyingBack, StoppingTasks, ResumingTasks,
-        StartingDocker, Cleaning, Returned
+        StartingDocker, CheckingDocker, Cleaning, Returned
     }
     PathStorage { Direct, Volume, Upload }
     RestoredPreview { Live, Expired }

@@ -132,8 +132,7 @@ impl From<&AgentMessage> for wire::AgentMessage {
                 it.listening = Some(wire::ListeningPrograms { programs: programs.to_wire() })
             }),
             AgentMessage::Docker(objects) => {
-                let swarm_model::DockerObjects { volumes, projects } = objects.clone();
-                build_heartbeat(|it| it.docker = Some(wire::DockerObjects { volumes, projects }))
+                build_heartbeat(|it| it.docker = Some(docker_objects_to_wire(objects.clone())))
             }
             AgentMessage::Volumes(volumes) => {
                 build_heartbeat(|it| it.volumes = Some(encode_node_volumes(volumes)))
@@ -210,10 +209,36 @@ impl Entry<model::HostPort, String> for wire::ListeningProgram {
     }
 }
 
+fn docker_objects_to_wire(
+    model::DockerObjects { volumes, projects, binds }: model::DockerObjects,
+) -> wire::DockerObjects {
+    let bind = |model::DockerBind { service, source, real_source, target, is_running }| wire::DockerBind {
+        service,
+        source,
+        real_source,
+        target,
+        is_running,
+    };
+    wire::DockerObjects { volumes, projects, binds: binds.into_iter().map(bind).collect() }
+}
+
 fn docker_objects(objects: wire::DockerObjects) -> swarm_model::DockerObjects {
     const MAX_NAME_BYTES: usize = 255;
+    const MAX_BIND_BYTES: usize = 2 << 10;
     let [volumes, projects] = [objects.volumes, objects.projects].map(|names| {
         names.into_iter().filter(|it| it.len() <= MAX_NAME_BYTES).take(AgentMessage::MAX_VOLUMES).collect()
     });
-    swarm_model::DockerObjects { volumes, projects }
+    let bind = |wire::DockerBind { service, source, real_source, target, is_running }| model::DockerBind {
+        service,
+        source,
+        real_source,
+        target,
+        is_running,
+    };
+    let binds = objects.binds.into_iter().filter(|it| prost::Message::encoded_len(it) <= MAX_BIND_BYTES);
+    model::DockerObjects {
+        volumes,
+        projects,
+        binds: binds.take(model::DockerObjects::MAX_BINDS).map(bind).collect(),
+    }
 }

@@ -27,6 +27,7 @@ impl Stack {
                 .map_err(|it| it.under_key(name).under_key("services"))?;
             if has_fixed_count(spec) {
                 spec.labels.set_has_containers(true);
+                spec.labels.set_unless_stopped(source.node.text_of("restart") == "unless-stopped");
                 apply_defaults(&source.node, spec);
                 accept_exits(&source.node, spec);
                 leave_restarts_to_client(spec);

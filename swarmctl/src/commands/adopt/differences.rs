@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use swarm_compose::cluster::short_image_name;
-use swarm_model::{ContainerSpec, PortMode, ServiceSpec};
+use swarm_model::{PortMode, ServiceSpec};
 use swarm_proto::v1;
 
 use super::inventory::{Container, entries, items, text};
@@ -69,10 +69,7 @@ impl Plan {
         }
         self.compare_ports(source, service, spec, container);
         // Clients and host programs expect such a service on this node.
-        let uses_host = own.host_network
-            || own.hosts.iter().any(|it| it.1 == ContainerSpec::HOST_GATEWAY)
-            || spec.ports.iter().any(|it| it.mode == PortMode::Host)
-            || !items(&container.json["HostConfig"]["Devices"]).is_empty();
+        let uses_host = spec.needs_its_host() || spec.ports.iter().any(|it| it.mode == PortMode::Host);
         if uses_host && containers.len() == 1 && !spec.mode.is_global() {
             self.facts.path_nodes.entry(name.clone()).or_default().nodes.insert(container.engine.id);
         }
@@ -155,6 +152,12 @@ impl Plan {
         self.differences
             .extend(scaled.chain(omitted.iter().map(|it| format!("the written file lacks {it}"))));
         self.differences.insert("files that containers wrote outside their mounts are not copied".to_owned());
+        if cluster.has_stack && self.switch.running.is_empty() {
+            self.differences.insert(
+                "the cluster's stack is removed first, so nothing serves during the move, or if it fails"
+                    .to_owned(),
+            );
+        }
         let used = BTreeSet::from_iter(self.switch.engines.iter().map(|it| it.node));
         for engine in docker.engines.iter().filter(|it| used.contains(&it.id)) {
             let (host, needed) = (&engine.host, self.needed_bytes.get(&engine.id).copied().unwrap_or(0));

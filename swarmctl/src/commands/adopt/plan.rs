@@ -127,6 +127,7 @@ impl Plan {
                     .unwrap_or(0),
                 was_running: container.is_running(),
                 depth: depths.get(&service).copied().unwrap_or(0),
+                was_failing: !container.is_working(),
                 is_awaited: waits.any(|it| it.condition == DependencyCondition::Healthy),
             });
         }

@@ -3,8 +3,8 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::process::ExitCode;
 
-use swarm_client::container::is_one_off;
-use swarm_client::{Container, ContainerState};
+use swarm_client::container::{has_containers, is_one_off};
+use swarm_client::{Api, Container, ContainerState, first_placement};
 use swarm_model::PortMode;
 use swarm_proto::v1;
 
@@ -112,6 +112,15 @@ async fn tasks_with_files(
     let deployed = DeployedServices::find_in_cluster(client, project, &[service.to_owned()]).await?;
     let mut exited = deployed.containers();
     if !exited.is_empty() && exited.iter().all(|it| it.state == ContainerState::Created) {
+        let mut placed = Vec::new();
+        for it in
+            exited.iter().filter(|it| has_containers(it.service) && index.is_none_or(|slot| slot == it.slot))
+        {
+            placed.push(first_placement::place(Api::clone(client), it.service.id.clone(), it.slot).await?);
+        }
+        if !placed.is_empty() {
+            return Ok(placed);
+        }
         return Err(Failure::failed(format!("service {service} has no files until its first start"))
             .hint(format!("start it first, or copy into its volume with swarmctl compose run --rm -v PATH:/from {service} …")));
     }

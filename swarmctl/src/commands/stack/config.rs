@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::io::{self, Write};
 
 use serde_json::json;
-use sha2::{Digest, Sha256};
 use swarm_compose::{Node, OutputFormat, Project, VariableUse, cluster, traefik};
 use swarm_model::terminal_text::escape_line;
 
@@ -40,10 +39,7 @@ pub fn config(args: &ConfigArgs) -> Result<()> {
 
 /// Returns a line with the name and hash of each service in `names`, or of all services if the list is empty.
 fn hashes(project: &Project, names: &[String]) -> Result<String> {
-    let line = |(name, service): (&String, &Node)| {
-        let digest = Sha256::digest(swarm_compose::hashed_settings(service).map_err(to_failure)?);
-        Ok(format!("{name} {}\n", digest.iter().map(|byte| format!("{byte:02x}")).collect::<String>()))
-    };
+    let line = |(name, service): (&String, &Node)| Ok(format!("{name} {}\n", project::config_hash(service)?));
     project
         .entries("services")
         .filter(|(name, _)| names.is_empty() || names.contains(name))

@@ -25,7 +25,7 @@ fn whichever_phases_fail_one_side_ends_up_serving_with_all_writes() {
     let other = deployment.clone();
     deployment.client.tasks.replaces_docker = true;
     // The lowest bit decides whether failed work has had its effect. The others select the failing steps.
-    for faults in 0..512_u64 {
+    for faults in 0..1024_u64 {
         let (mut docker, mut cluster, mut copy, mut writes) =
             (Side { runs: true, writes: 0 }, Side::default(), 0, 0);
         world
@@ -67,6 +67,7 @@ fn whichever_phases_fail_one_side_ends_up_serving_with_all_writes() {
                         runs: true,
                     };
                 }
+                CheckingDocker => assert!(docker.runs),
                 Cleaning => cluster.writes = 0,
             }
             let result = change(AdoptionStep::Record {

@@ -156,3 +156,28 @@ fn stopped_containers_start_on_their_nodes_and_new_replicas_are_not_stopped() {
     assert_eq!(apply(4, &[]), before);
     assert_eq!([4, 3, 4].map(|it| apply(it, &[2]).len()), [3, 3, 4]);
 }
+
+#[test]
+fn replicas_keep_their_tasks_only_in_a_requested_change_of_live_settings() {
+    use swarm_model::SystemFields;
+    let mut world = TestWorld::with_agents(3, 1, 3);
+    let mut spec = specs::service("web", 2);
+    spec.labels.set_has_containers(true);
+    spec.task.restart.in_place = true;
+    world.run_service(&spec, 2);
+    for step in 0..8_u64 {
+        let (is_requested, changes_more) = (step & 1 == 1, step & 2 == 2);
+        let before = Vec::from_iter(world.running("web").iter().map(|it| it.task.id));
+        spec.task.limits.memory_bytes = Some((64 + step) << 20);
+        spec.labels.set_live_changes(is_requested.then_some(step));
+        spec.task.container.env.extend(changes_more.then(|| format!("STEP{step}=1")));
+        world.update(spec.clone().into());
+        world.run_for(PAST_ALL_DEADLINES);
+        let after = world.running("web");
+        assert_eq!(after.len(), 2);
+        for view in after {
+            assert_eq!(before.contains(&view.task.id), is_requested && !changes_more, "step {step}");
+            assert_eq!(view.status.settings_version > 0, is_requested, "step {step}");
+        }
+    }
+}

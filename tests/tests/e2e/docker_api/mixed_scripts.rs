@@ -15,8 +15,9 @@ fn the_replicas_of_exact_mode_are_containers_for_docker() {
     let names = "docker ps --format {{.Names}} | sort | xargs";
     let events = "2>&1 | grep -o 'app-web-2.*ing\"\\|Recreate\"' | grep -o '[A-Z][a-z]*' | xargs";
     for (script, expected) in [
-        ("c create; (! docker cp store:/etc . 2>&1) | grep -o 'before its first start'".into(), "before its first start"),
+        ("c create; docker cp compose.yaml store:/a; c cp compose.yaml db:/b; docker inspect -f {{.State.Status}} store".into(), "created"),
         (format!("c create; docker start store >/dev/null; {names}"), "store"),
+        ("docker exec store ls /a /b | xargs".into(), "/a /b"),
         ("docker exec store touch /data/row; ls $(docker volume inspect -f {{.Mountpoint}} app_data)".into(), "row"),
         (format!("c up -d; c ps -q web >old; V=2 c up -d --no-recreate --scale web=2; {names}"), "app-web-1 app-web-2 store"),
         ("for it in $(cat old) app-web-2; do docker exec $it sh -c 'echo $V'; done | xargs".into(), "1 2"),
@@ -30,9 +31,45 @@ fn the_replicas_of_exact_mode_are_containers_for_docker() {
         (format!("V=2 c --progress json up -d {events}"), "Running"),
         (format!("V=3 c --progress json up -d --dry-run {events}"), "Recreate Starting"),
         (format!("V=3 c --progress json up -d {events}"), "Recreate Starting"),
+        (format!("V=3 c up -d --scale web=2; {names}"), "app-web-2 app-web-3 store"),
+        ("(! docker network disconnect app_default app-web-3 2>&1) | grep -o 'share one definition'".into(), "share one definition"),
+        ("docker stop app-web-3 >&2; docker container prune -f >&2; c ps -aq | wc -l".into(), "2"),
         (format!("c --progress json down {events}"), "Stopping Removing"),
     ] {
         shell.check(&format!("c() {{ SWARMCTL_COMPOSE=docker swarmctl compose \"$@\"; }}; {script}"), expected);
+    }
+}
+
+#[test]
+fn live_changes_of_a_replica_last_until_it_is_recreated() {
+    let Some((_cluster, shell)) = super::start(Options { nodes: 1, ..Options::default() }) else { return };
+    let project = "{name: app, services: {web: {image: 'busybox:1', init: true, mem_limit: '${LIMIT:-64m}', volumes: [/anonymous],
+      command: [sh, -c, 'echo started >>/log; exec httpd -f -h /']}}}";
+    shell.write("compose.yaml", project);
+    let functions = "c() { SWARMCTL_COMPOSE=docker swarmctl compose \"$@\"; }
+        show() { docker inspect -f '{{.Name}} {{.HostConfig.Memory}} {{.HostConfig.RestartPolicy.Name}} {{len .NetworkSettings.Networks}}' \
+          $(c ps -q); c exec web busybox grep -c . /log; }";
+    for (script, expected) in [
+        (
+            "c up -d; docker ps -qf label=com.docker.compose.config-hash=$(c config --hash web | cut -d' ' -f2) | wc -l",
+            "1",
+        ),
+        ("docker network create edge >&2; docker network connect --alias live edge app-web-1", ""),
+        ("docker run --rm --network edge busybox:1 busybox wget -qO- live/log", "started"),
+        ("docker update -m 32m --restart unless-stopped app-web-1 >&2; docker rename app-web-1 blue", ""),
+        ("c up -d; show", "/blue 33554432 unless-stopped 2\n1"),
+        ("c stop; docker network disconnect edge blue; c start; show", "/blue 33554432 unless-stopped 1\n2"),
+        ("LIMIT=16m c up -d; show", "/app-web-1 16777216 no 1\n1"),
+        (
+            "docker network disconnect app_default app-web-1; LIMIT=16m c up -d; show",
+            "/app-web-1 16777216 no 1\n1",
+        ),
+        (
+            "c exec web touch /anonymous/row; docker rm -fv app-web-1 >&2; c up -d; c exec web ls /anonymous",
+            "",
+        ),
+    ] {
+        shell.check(&format!("{functions}; {script}"), expected);
     }
 }
 
@@ -47,6 +84,7 @@ fn a_container_that_never_started_has_no_die_event() {
         docker events --since $since --until $(($(date +%s) + 1)) -f event=die --format {{.Actor.Attributes.exitCode}} | xargs",
         "7 0",
     );
+    shell.check("docker container prune -f >&2; swarmctl service update --force app_web >&2; docker ps -a --format '{{.Names}} {{.State}}'", "app-web-1 running");
 }
 
 #[test]

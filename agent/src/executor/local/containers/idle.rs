@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use swarm_errors::chain;
-use swarm_model::{Assignment, SINGLE_REPLICA_SLOT, ServiceId};
+use swarm_model::{Assignment, SINGLE_REPLICA_SLOT, ServiceId, SystemFields};
 use swarm_network::loopback_only_netns;
 use swarm_runtime::{Container, ContainerSpec, Mount, Network};
 use tokio::sync::{Mutex, OwnedMutexGuard};
@@ -86,9 +86,29 @@ pub async fn open(containers: Arc<Containers>, assignment: Arc<Assignment>) -> R
 }
 
 fn start(containers: &Containers, assignment: &Assignment, image: &ReadyImage) -> Result<Container, String> {
-    let (runtime, facts) = (&containers.node.runtime, node_facts(containers, assignment.task));
+    let runtime = &containers.node.runtime;
     let volumes = assignment.spec.container.volumes().map(str::to_owned).collect();
     let _start_guard = containers.storage.locks().mark_starting(volumes);
+    let task = assignment.task.to_string();
+    if assignment.service_labels.has_containers() && !runtime.exists(&task) {
+        let first = ContainerSpec { id: task.clone(), ..idle_spec(containers, assignment, image)? };
+        runtime.create_exited(first).map_err(|error| chain(&error))?;
+    }
+    let spec = idle_spec(containers, assignment, image)?;
+    runtime.remove(&spec.id).map_err(|error| chain(&error))?;
+    let started = match assignment.keeps_container_files() {
+        true => runtime.start_idle(spec, &assignment.service.to_string()),
+        false => runtime.start_idle_on(spec, &task),
+    };
+    started.map_err(|error| chain(&error))
+}
+
+fn idle_spec(
+    containers: &Containers,
+    assignment: &Assignment,
+    image: &ReadyImage,
+) -> Result<ContainerSpec, String> {
+    let facts = node_facts(containers, assignment.task);
     let real = container_spec(assignment, &image.manifest.config, image.layers.clone(), &facts);
     let real = real.map_err(|error| chain(&error))?;
     let outlives_container = |mount: &Mount| match mount {
@@ -96,7 +116,7 @@ fn start(containers: &Containers, assignment: &Assignment, image: &ReadyImage) -
         Mount::Nfs { .. } => true,
         Mount::Tmpfs { .. } | Mount::Layers { .. } => false,
     };
-    let spec = ContainerSpec {
+    Ok(ContainerSpec {
         id: idle_name(assignment.service, assignment.slot),
         network: Network::Netns(loopback_only_netns().map_err(|error| chain(&error))?),
         mounts: real.mounts.into_iter().filter(outlives_container).collect(),
@@ -109,13 +129,7 @@ fn start(containers: &Containers, assignment: &Assignment, image: &ReadyImage) -
         read_only_root: real.read_only_root,
         private_users: real.private_users,
         ..ContainerSpec::default()
-    };
-    runtime.remove(&spec.id).map_err(|error| chain(&error))?;
-    let started = match assignment.keeps_container_files() {
-        true => runtime.start_idle(spec, &assignment.service.to_string()),
-        false => runtime.start_idle_on(spec, &assignment.task.to_string()),
-    };
-    started.map_err(|error| chain(&error))
+    })
 }
 
 /// Deletes a service's kept layer, and aborts a copy that uses it. Blocks.

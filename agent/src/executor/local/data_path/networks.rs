@@ -246,8 +246,8 @@ pub fn join_networks(
     network: &NodeNetwork,
     assignment: &Assignment,
 ) -> Result<Vec<OwnedFd>, String> {
-    // A standalone container may be connected later, when its shim can no longer take the DNS sockets.
-    if assignment.networks.is_empty() && !assignment.is_standalone() {
+    // A container may be connected later, when its shim can no longer take the DNS sockets.
+    if assignment.networks.is_empty() && !assignment.has_live_settings() {
         return Ok(Vec::new());
     }
     let sockets = network.open_dns_sockets(&container_name(assignment)).map_err(|error| chain(&error))?;

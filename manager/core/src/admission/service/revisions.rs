@@ -20,7 +20,8 @@ pub(super) fn next_revision(
     let replaces = replaces_tasks(service, spec, ports, is_live_change);
     let ends_kept_tasks = service.spec.labels.kept_revision() > spec.labels.kept_revision();
     let reaches_nodes = replaces || ends_kept_tasks || changes_ports(&service.spec, spec);
-    let is_metadata_only = !reaches_nodes && is_metadata_revision(service, spec);
+    let changes_replicas_live = is_live_change && !spec.is_standalone();
+    let is_metadata_only = !reaches_nodes && !changes_replicas_live && is_metadata_revision(service, spec);
     let is_access_only = !reaches_nodes && is_access_revision(service, spec);
     let revision = service.revision + u64::from(reaches_nodes || is_metadata_only || is_access_only);
     let failed_revision = service.update.as_ref().and_then(|it| it.failed_revision);
@@ -90,6 +91,10 @@ fn is_metadata_revision(service: &Service, spec: &ServiceSpec) -> bool {
     let mut labels = spec.labels.clone();
     labels.set_stopped_slots(service.spec.labels.stopped_slots());
     labels.set_removed_slot(service.spec.labels.removed_slot());
+    if labels.has_containers() {
+        labels.set_config_hash(service.spec.labels.config_hash());
+        labels.set_held(service.spec.is_held());
+    }
     orchestrator::has_no_pending_update(service)
         && !spec.mode.is_job()
         && ServiceSpec {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use swarm_model::{
     Cluster, ClusterEncryption, DesiredState, EncryptionSettings, FileObject, ManagerMessage, Node, NodeId,
-    PortMode, Service, ServiceId, Task,
+    PortMode, Service, ServiceId, SystemFields, Task,
 };
 
 use super::Dispatcher;
@@ -94,6 +94,8 @@ impl Dispatcher {
         }
         self.mark_route_rows(before, Some(service), store);
         before.into_iter().chain([service]).for_each(|it| self.routes.mark_publisher(it));
+        let has_live_settings =
+            |it: &Service| it.spec.is_standalone() || service.spec.labels.live_changes().is_some();
         let reaches_tasks = |before: &Service| {
             let has_routes = store.is_proxied(&before.spec) || store.is_proxied(&service.spec);
             before.ports != service.ports
@@ -105,10 +107,10 @@ impl Dispatcher {
                 || before.spec.readiness != service.spec.readiness
                 || before.revision != service.revision && before.spec.keeps_identity()
                 || before.revision != service.revision && self.assignments.sleeping_candidates.contains(&id)
-                || before.version != service.version && service.spec.is_standalone()
+                || before.version != service.version && has_live_settings(service)
         };
         let reaches_tasks = before.is_some_and(reaches_tasks);
-        if before.is_some_and(|before| before.spec.is_standalone()) {
+        if before.is_some_and(has_live_settings) {
             // The name and the live settings change within a revision.
             self.assignments.forget_service(id);
             store.tasks_of_service(id).for_each(|task| self.networks.mark_endpoints(task));

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use swarm_model::{
-    Dependency, DependencyCondition, DesiredState, Lifecycle, NodeState, Service, ServiceId, Task, TaskState,
-    UpdateState,
+    Dependency, DependencyCondition, DesiredState, Lifecycle, NodeState, Service, ServiceId, SystemFields,
+    Task, TaskState, UpdateState,
 };
 
 use super::PlanDraft;
@@ -53,6 +53,7 @@ impl WaitingDependants {
             // Dependencies never stop a running task, so one that has gone meanwhile must not prevent a wake either.
             let is_gone = || other.is_none_or(|it| it.lifecycle().is_off() || has_finished(it, draft.store));
             let unmet = unmet_reason(dependency, other.map(|other| &**other), plan, draft)
+                .filter(|_| !was_met_before_removal(service, dependency, other.map(|it| &**it), draft))
                 .filter(|_| !(is_resuming(service, draft.store) && is_gone()))
                 .filter(|_| !other.is_some_and(|it| is_waived_by_loss(service, dependency, it, draft)));
             // If one log entry updated both services, the dependency's update goes first.
@@ -154,6 +155,32 @@ pub(super) fn is_crash_tolerated(crash: &Crash, service: &Service, store: &Store
             matches!(dependency.condition, DependencyCondition::Started | DependencyCondition::Launched)
                 && store.service_by_name(name).is_some_and(|other| other.version == service.version)
         })
+}
+
+/// Docker's commands may remove a dependency, or stop a finished migration, long before a container that has already run needs
+/// another task.
+fn was_met_before_removal(
+    service: &Service,
+    dependency: &Dependency,
+    other: Option<&Service>,
+    draft: &PlanDraft<'_>,
+) -> bool {
+    let is_stopped_job = |it: &Service| {
+        it.lifecycle() == Lifecycle::Stopped && dependency.condition == DependencyCondition::Completed
+    };
+    let has_run = |task: &Task| {
+        // A task gets this desired state only once its dependencies are met.
+        (task.desired == swarm_model::DesiredState::Running
+            || draft.observed.tasks.state(task.id) == Some(swarm_model::TaskState::Running)
+            || task.outcome.as_ref().is_some_and(|it| it.ran_since.is_some()))
+            && service
+                .revisions
+                .get(&task.revision)
+                .is_some_and(|it| it.task.container == service.spec.task.container)
+    };
+    service.spec.labels.has_containers()
+        && other.is_none_or(is_stopped_job)
+        && draft.store.tasks_of_service(service.id).any(|it| has_run(it))
 }
 
 /// Returns why a dependency is not met, or `None` if it is met or need not be waited for.

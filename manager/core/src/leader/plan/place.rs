@@ -42,7 +42,7 @@ fn stopped_container_node(service: &Service, slot: u32, store: &Store) -> Option
     if !service.spec.labels.has_containers() {
         return None;
     }
-    let placed = store.tasks_of_service(service.id).filter(|it| it.slot == slot && it.node.is_some());
+    let placed = store.tasks_of_slot(service.id, slot).filter(|it| it.node.is_some());
     let last = placed.max_by_key(|it| it.created_at).filter(|it| {
         it.desired == DesiredState::Shutdown
             && it.desired_since < service.desired_since()

@@ -81,10 +81,7 @@ impl PlanDraft<'_> {
         let is_new = store.tasks_of_service(service.id).all(|it| it.node.is_none());
         let is_undecided = store.volume_location(spec) == VolumeLocation::Undecided;
         let uses_host = placement.group.is_some() || !request.host_ports.is_empty();
-        let container = &spec.task.container;
-        let needs_host = container.host_network
-            || container.hosts.iter().any(|it| it.1 == swarm_model::ContainerSpec::HOST_GATEWAY);
-        home.filter(|_| needs_host || has_new_data || is_undecided || is_new && uses_host)
+        home.filter(|_| spec.needs_its_host() || has_new_data || is_undecided || is_new && uses_host)
     }
 
     pub(super) fn add_stack_data(&mut self, spec: &ServiceSpec, node: NodeId) {

@@ -1,8 +1,8 @@
-//! Gives a standalone container's revisions and task its new name and live settings. See [`swarm_model::standalone`].
+//! Gives a container's revisions and task its new name and live settings. See [`swarm_model::standalone`].
 
 use std::sync::Arc;
 
-use swarm_model::standalone::LIVE_SETTINGS_FORMAT;
+use swarm_model::standalone::{LIVE_REPLICAS_FORMAT, LIVE_SETTINGS_FORMAT};
 use swarm_model::{Network, Service, ServiceId, ServiceSpec, Task};
 
 use super::{EntryStamp, StoreChange};
@@ -12,6 +12,7 @@ impl Store {
     /// Whether the service's task stays, and gets the name and live settings of `next`.
     pub fn changes_live(&self, current: &ServiceSpec, next: &ServiceSpec) -> bool {
         self.state_format() >= LIVE_SETTINGS_FORMAT && current.changes_live_to(next)
+            || self.state_format() >= LIVE_REPLICAS_FORMAT && current.changes_replicas_live_to(next)
     }
 
     /// Makes the addresses of the service's running tasks match the networks of their revisions.
@@ -46,9 +47,12 @@ impl Store {
     }
 }
 
-/// Copies the name and live settings of `next` into the stored revisions.
+/// Copies the name and live settings of `next` into the stored revisions. Earlier definitions of a replica keep theirs.
 pub(super) fn amend_revisions(service: &mut Service, next: &ServiceSpec) {
-    for spec in service.revisions.values_mut() {
+    let current = Arc::clone(&service.spec);
+    let is_amended =
+        |spec: &ServiceSpec| current.is_standalone() || spec.with_live_settings_of(&current) == *spec;
+    for spec in service.revisions.values_mut().filter(|it| is_amended(it)) {
         let amended = ServiceSpec { name: next.name.clone(), ..spec.with_live_settings_of(next) };
         if amended != **spec {
             *spec = Arc::new(amended);

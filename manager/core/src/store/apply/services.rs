@@ -63,7 +63,9 @@ impl Store {
         let id = update.service;
         let current = self.service(id).ok_or(ApplyError::NotFound("service"))?;
         check_version(update.base, current.version)?;
-        let is_live_change = self.changes_live(&current.spec, &update.spec);
+        // A rollback may restore a higher count of live changes.
+        let is_live_change = self.changes_live(&current.spec, &update.spec)
+            && (current.spec.is_standalone() || update.revision == current.revision);
         if is_live_change && self.service_by_name(&update.spec.name).is_some_and(|holder| holder.id != id) {
             return Err(ApplyError::NameTaken(update.spec.name.clone()));
         }

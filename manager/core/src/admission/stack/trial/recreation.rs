@@ -9,6 +9,7 @@ use swarm_model::{FileKey, Lifecycle, Service, ServiceSpec, SystemFields};
 use super::DeploymentBuilder;
 use crate::admission::stack::TaskIntent;
 use crate::admission::stack::service_diff::affected_task_count;
+use crate::orchestrator::produces_same_tasks;
 use crate::views::ApiError;
 
 impl DeploymentBuilder<'_, '_> {
@@ -44,9 +45,24 @@ impl DeploymentBuilder<'_, '_> {
         mut wanted: ServiceSpec,
         files: &[FileKey],
     ) -> Result<Arc<ServiceSpec>, ApiError> {
+        // `status` needs to know of the permission for as long as the mounts stay the same.
+        let was_allowed = |it: Arc<Service>| {
+            it.spec.labels.allows_second_writer()
+                && it.spec.task.container.mounts == wanted.task.container.mounts
+        };
+        if !wanted.labels.allows_second_writer() && wanted.keeps_data() {
+            let is_allowed =
+                self.intent.allows_second_writer || self.own_service(&wanted.name).is_some_and(was_allowed);
+            wanted.labels.set_allows_second_writer(is_allowed);
+        }
         let Some(current) = self.own_service(&wanted.name) else { return self.prepare_spec(wanted, files) };
         // Scripts may rely on the container names of a service that an earlier release has created.
         wanted.labels.set_has_containers(current.spec.labels.has_containers());
+        wanted.labels.set_live_changes(None);
+        if !wanted.labels.has_containers() {
+            wanted.labels.set_config_hash(None);
+            wanted.labels.set_unless_stopped(false);
+        }
         let scaled = self.with_deployed_defaults(&wanted, &current);
         let mut spec = self.prepare_spec(wanted, files)?;
         if let Some(scaled) = scaled.filter(|_| spec != current.spec) {
@@ -57,6 +73,7 @@ impl DeploymentBuilder<'_, '_> {
                 spec = scaled;
             }
         }
+        let spec = with_live_changes(&spec, &current.spec).map_or(spec, Arc::new);
         if self.intent.no_recreate { self.keep_definition(&current, &spec) } else { Ok(spec) }
     }
 
@@ -112,6 +129,7 @@ impl DeploymentBuilder<'_, '_> {
             ServiceSpec { mode, stopped, depends_on: wanted.depends_on.clone(), ..(*current.spec).clone() };
         kept.labels.set_stopped_slots(BTreeSet::new());
         kept.labels.set_removed_slot(None);
+        kept.labels.set_held(false);
         if super::exited::has_failed_permanently(current, &self.store) {
             kept.task.force_update = wanted.task.force_update;
         }
@@ -143,4 +161,20 @@ impl DeploymentBuilder<'_, '_> {
             || service.lifecycle() != Lifecycle::Stopped
                 && live.any(|task| task.restarts > 0 || (self.admission.has_started)(task))
     }
+}
+
+/// As in Compose, live changes last until the container is recreated, or lacks one of the file's networks.
+fn with_live_changes(wanted: &ServiceSpec, current: &ServiceSpec) -> Option<ServiceSpec> {
+    let (count, labels) = (current.labels.live_changes()?, &current.labels);
+    let mut spec = wanted.with_live_settings_of(current);
+    spec.labels.set_live_changes(Some(count));
+    spec.labels.set_bridge(labels.bridge());
+    spec.labels.set_unless_stopped(labels.is_unless_stopped());
+    spec.labels.set_container_name(labels.container_name().filter(|_| wanted.mode.slot_count() <= Some(1)));
+    let has_networks =
+        wanted.task.container.networks.keys().all(|it| current.task.container.networks.contains_key(it));
+    (has_networks
+        && wanted.labels.config_hash()? == labels.config_hash()?
+        && produces_same_tasks(&spec, current))
+    .then_some(spec)
 }
