@@ -107,6 +107,9 @@ impl CgroupError {
 }
 
 impl Cgroup {
+    /// A process that joins this value stays in its parent's cgroup.
+    pub const INHERITED: Self = Self { legacy: Vec::new(), unified: None };
+
     /// Creates the directories and sets all limits except the CPU quota, which [`Cgroup::limit_cpu`] sets.
     pub fn create(&self, resources: &Resources) -> Result<(), CgroupError> {
         for path in self.directories() {

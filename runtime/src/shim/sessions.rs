@@ -255,7 +255,8 @@ impl SessionContext {
 
     fn open_session(&mut self, client: Client, request: Request, sessions: usize) -> Session {
         match request {
-            Request::Exec(ExecSpec { is_probe: false, .. }) | Request::Copy(_)
+            Request::Exec(ExecSpec { is_probe: false, .. })
+            | Request::Copy(crate::spec::CopySpec::In { .. })
                 if self.freeze_control.is_held() =>
             {
                 client.reject("the container is paused; unpause it first".to_owned());

@@ -42,6 +42,9 @@ async fn deploy(
     wait: &WaitArgs,
 ) -> Result<(v1::ServiceSpec, v1::StackSpec)> {
     let PreparedDeployment { request, volume_seeds, edits, holds, .. } = prepared;
+    // See `up_options::apply`.
+    let planned = request.spec.iter_mut().flat_map(|it| &mut it.services);
+    planned.filter(|it| it.labels.has_containers()).for_each(|it| it.stopped = false);
     let full_spec = request.spec.clone().unwrap_or_default();
     let spec = request.spec.get_or_insert_default();
     // A one-off container does not renew the expiry.

@@ -27,6 +27,9 @@ pub async fn apply(
     for (name, service) in project.entries("services") {
         if let Some(member) = stack.services.get_mut(name).filter(|it| it.spec.labels.has_containers()) {
             member.spec.labels.set_config_hash(Some(&super::project::config_hash(service)?));
+            // `run` plans these services without deploying them, so their ports need not be free.
+            member.spec.stopped |=
+                options.run_target.iter().any(|it| it.service == *name || !it.with_dependencies);
         }
     }
     match &options.adopted {

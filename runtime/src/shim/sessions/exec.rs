@@ -64,6 +64,11 @@ impl ExecSession {
             command.validate().map_err(|invalid| Failure::setup("start the command", &invalid))?;
         }
         let mut launch = LaunchRecord::read(&context.directory).map_err(failed)?;
+        // A paused container's cgroup would freeze the copy. It reads only regular files, so it needs no lease or device rule.
+        if matches!(operation, ExecOperation::Copy(CopySpec::Out { .. })) && context.freeze_control.is_held()
+        {
+            launch.cgroup = Cgroup::INHERITED;
+        }
         let init_pidfd =
             pidfd_open(context.init_pid, PidfdFlags::empty()).map_err(|error| failed(error.into()))?;
         if let Some(confidential) = &context.secrets_memfd {

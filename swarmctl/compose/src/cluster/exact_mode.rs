@@ -13,6 +13,7 @@ impl Stack {
     /// Call it after [`Self::apply_container_defaults`]. Fails if several replicas would have one `container_name`.
     pub fn apply_exact_defaults(&mut self, project: &str) -> Result<(), Error> {
         self.tasks_at_other_count.clear();
+        self.notes.retain(|it| !it.key.ends_with(".container_name"));
         let volumes = self.volumes.iter_mut().filter(|it| it.1.labels.project_path().is_none());
         let networks = self.networks.iter_mut().map(|it| ("network", &it.name, &mut it.labels));
         for (kind, name, labels) in volumes.map(|(name, it)| ("volume", name, &mut it.labels)).chain(networks)

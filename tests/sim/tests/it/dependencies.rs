@@ -204,3 +204,20 @@ fn an_update_from_before_the_dependency_restarts_nothing() {
     world.run_for(Duration::from_secs(60));
     assert_eq!(world.running_ids("web"), before);
 }
+
+#[test]
+fn a_removed_dependency_holds_only_a_compose_container_that_has_never_run() {
+    let mut world = TestWorld::with_agents(27, 1, 1);
+    let mut web = with_dependency(specs::service("web", 1), "db", DependencyCondition::Started);
+    swarm_model::SystemFields::set_has_containers(&mut web.labels, true);
+    world.create(&web);
+    world.run_for(Duration::from_secs(60));
+    assert!(world.running("web").is_empty());
+    world.create(&specs::service("db", 1));
+    wait_in_order(&mut world, "db", "web");
+    world.command(RemoveService("db".to_owned())).unwrap();
+    world.power_off(0);
+    world.run_for(Duration::from_secs(600));
+    world.power_on(0);
+    world.wait_running("web", 1);
+}

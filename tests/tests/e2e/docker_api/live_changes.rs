@@ -52,6 +52,7 @@ fn check_pause(sh: &Shell) {
         "box\nbox paused",
     );
     sh.fails("docker exec box true", "is paused");
+    sh.check("docker cp box:/etc/hosts - | tar t", "hosts");
     sh.wait_for_output("(swarmctl status || true) | grep -o 'box.1 is paused' | uniq", "box.1 is paused");
     sh.check("docker commit box >/dev/null && docker inspect -f {{.State.Paused}} box", "true");
     sh.check("docker unpause box; docker exec box echo runs", "box\nruns");

@@ -23,6 +23,7 @@ fn the_replicas_of_exact_mode_are_containers_for_docker() {
         ("for it in $(cat old) app-web-2; do docker exec $it sh -c 'echo $V'; done | xargs".into(), "1 2"),
         (format!("docker stop app-web-2 store >/dev/null; swarmctl status >&2; {names}"), "app-web-1"),
         ("docker run --rm -p 8080:80 -v spare:/a busybox:1 true; docker run --rm -v spare:/a -v $PWD:/b busybox:1 true".into(), ""),
+        ("docker run -d --name page -p 8080:80 busybox:1 >&2; c run --rm -T db echo migrated; docker rm -f page >&2".into(), "migrated"),
         ("docker volume ls -qf label=com.docker.compose.project=app".into(), "app_data"),
         (format!("docker restart store >/dev/null; c restart web >&2; {names}; docker stop app-web-2 store >&2"), "app-web-1 app-web-2 store"),
         (format!("c start; {names}"), "app-web-1 app-web-2 store"),
