@@ -125,6 +125,19 @@ def _changed_storage_of_anonymous_volume(difference):
     return (is_replaced and is_scaled and has_volume) or _refused_to_drop_anonymous_volume(difference)
 
 
+def _reused_replica_number(difference: Difference) -> bool:
+    def has_bind(service: dict[str, list[str]]) -> bool:
+        return any(str(it).startswith("HOST_PATH/") for it in service.get("volumes", []))
+
+    docker, ours = (set(it["containers"]) for it in (difference.docker_answer, difference.our_answer))
+    with_bind = {f"PROJECT-{name}" for name in difference.case.services_where(has_bind)}
+    return (
+        any(subcommand(step) == "docker rm" for step in difference.case.steps[: difference.index])
+        and len(docker) == len(ours)
+        and any(name in difference.path and name.rpartition("-")[0] in with_bind for name in docker ^ ours)
+    )
+
+
 DECLARATIONS = [
     Declaration(
         "virtual IP",
@@ -146,6 +159,12 @@ DECLARATIONS = [
         "rolling updates",
         "An unhealthy new replica holds an update, so that the old replicas keep serving.",
         _kept_old_containers,
+        ends_case=True,
+    ),
+    Declaration(
+        "replica numbers with bind mounts",
+        "After `docker rm`, a new replica gets the free number, because the number says which node has its data.",
+        _reused_replica_number,
         ends_case=True,
     ),
     Declaration(

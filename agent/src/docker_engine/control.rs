@@ -19,10 +19,10 @@ const SAVED_SPEC_LABEL: &str = "swarmctl-adopt.saved";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_UPDATE_RETRIES: usize = 10;
 const START_TIMEOUT: Duration = Duration::from_mins(1);
-/// A container that exits within this time has failed to start.
-const STABLE_PERIOD: Duration = Duration::from_secs(3);
+/// Swarm may place a task a moment after it has first found no node.
+const TASK_ERROR_DELAY: Duration = Duration::from_secs(3);
 
-fn tasks_path(service: &str) -> String {
+pub(super) fn tasks_path(service: &str) -> String {
     format!(
         "/tasks?filters={}",
         escape(&json!({"service": [service], "desired-state": ["running"]}).to_string())
@@ -52,72 +52,12 @@ impl DockerEngine {
         Ok(true)
     }
 
-    /// Fails unless the engine still has the plan's objects, and no other container writes to its volumes.
-    pub async fn check(&self, project: &str, plan: &AdoptedEngine) -> io::Result<()> {
-        let missing = |kind: &str, name: &str, fix: &str| {
-            io::Error::other(format!("Docker's {kind} {name} was removed; {fix}"))
-        };
-        let mut mounts = Vec::new();
-        for AdoptedContainer { name, was_running, .. } in &plan.containers {
-            let found = if_found(self.container(name).await)?;
-            let found = found
-                .ok_or_else(|| missing("container", name, "create it again with: docker compose create"))?;
-            for (network, it) in found["NetworkSettings"]["Networks"].as_object().into_iter().flatten() {
-                let id = it["NetworkID"].as_str().filter(|it| !it.is_empty()).unwrap_or(network);
-                if *was_running && if_found(self.get(&format!("/networks/{}", escape(id))).await)?.is_none() {
-                    return Err(missing("network", network, "run: docker compose create --force-recreate"));
-                }
-            }
-            mounts.extend(items(&found["Mounts"]).iter().map(|it| text(&it["Name"]).to_owned()));
-        }
-        for AdoptedService { name, .. } in &plan.services {
-            let found = if_found(self.get(&format!("/services/{}", escape(name))).await)?;
-            found.ok_or_else(|| {
-                missing(
-                    "service",
-                    name,
-                    "add --force to copy the data back, and only then deploy the stack in Docker",
-                )
-            })?;
-        }
-        let running = self.get("/containers/json").await?;
-        if plan.writers.iter().any(|id| items(&running).iter().all(|it| it["Id"] != *id)) {
-            return Err(io::Error::other(
-                "a container has stopped or was replaced during the copy; try again",
-            ));
-        }
-        let is_one_off = |it: &&Value| it["Labels"]["com.docker.compose.oneoff"] == "True";
-        if items(&running).iter().filter(is_one_off).any(|it| project_of(&it["Labels"]) == project) {
-            return Err(io::Error::other(
-                "Docker runs a one-off container of the project; wait for it, or stop it",
-            ));
-        }
-        for (own, name) in &plan.volumes {
-            let is_lost = is_anonymous(name) && !plan.containers.is_empty() && !mounts.contains(name);
-            if is_lost || if_found(self.volume_path(name).await)?.is_none() {
-                return Err(missing(
-                    "volume",
-                    name,
-                    &format!("copy the data by hand with: swarmctl volume export {own}"),
-                ));
-            }
-            let writes =
-                |it: &&Value| items(&it["Mounts"]).iter().any(|it| it["Name"] == *name && it["RW"] == true);
-            if let Some(other) =
-                items(&running).iter().filter(writes).find(|it| project_of(&it["Labels"]) != project)
-            {
-                return Err(io::Error::other(format!(
-                    "Docker's container {} also writes to {name}; stop it first",
-                    other["Names"][0]
-                )));
-            }
-        }
-        Ok(())
-    }
-
     pub async fn without_removed(&self, mut plan: AdoptedEngine) -> io::Result<AdoptedEngine> {
         for it in std::mem::take(&mut plan.containers) {
             plan.containers.extend(if_found(self.container(&it.name).await)?.map(|_| it));
+        }
+        if !plan.services.is_empty() && self.get("/info").await?["Swarm"]["LocalNodeState"] == "inactive" {
+            plan.services.clear();
         }
         for it in std::mem::take(&mut plan.services) {
             plan.services
@@ -221,43 +161,6 @@ impl DockerEngine {
         Ok(())
     }
 
-    /// Fails unless everything that ran before the adoption runs, and does so for a while without a restart.
-    pub async fn check_running(&self, plan: &AdoptedEngine) -> io::Result<()> {
-        let before = self.current_runs(plan).await?;
-        if !before.is_empty() {
-            sleep(STABLE_PERIOD).await;
-        }
-        for ((failure, before), (_, after)) in before.into_iter().zip(self.current_runs(plan).await?) {
-            if before.is_empty() || before.iter().any(|it| !after.contains(it)) {
-                return Err(io::Error::other(failure));
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns, for each container and service, the message for its failure and the values that identify its processes.
-    async fn current_runs(&self, plan: &AdoptedEngine) -> io::Result<Vec<(String, Vec<Value>)>> {
-        let mut runs = Vec::new();
-        for AdoptedContainer { name, .. } in
-            plan.containers.iter().filter(|it| it.was_running && !it.was_failing)
-        {
-            let state = self.container(name).await?["State"].take();
-            let is_working = state["Status"] == "running" && state["Health"]["Status"] != "unhealthy";
-            let failure =
-                format!("Docker's container {name} has failed after its start; see: docker logs {name}");
-            runs.push((failure, Vec::from_iter(is_working.then(|| state["StartedAt"].clone()))));
-        }
-        for AdoptedService { name, .. } in plan.services.iter().filter(|it| it.was_running) {
-            let tasks = self.get(&tasks_path(name)).await?;
-            let running = items(&tasks).iter().filter(|it| it["Status"]["State"] == "running");
-            let failure = format!(
-                "Docker's service {name} has failed after its start; see: docker service logs {name}"
-            );
-            runs.push((failure, running.map(|it| it["ID"].clone()).collect()));
-        }
-        Ok(runs)
-    }
-
     async fn start_container(&self, container: &AdoptedContainer) -> io::Result<()> {
         let path = format!("/containers/{}", escape(&container.name));
         self.set_restart_policy(&container.name, &container.restart_policy, container.max_retries).await?;
@@ -278,10 +181,19 @@ impl DockerEngine {
         let is_up = |tasks: &Value| {
             !service.was_running || items(tasks).iter().any(|it| it["Status"]["State"] == "running")
         };
-        match self.poll(&tasks_path(&service.name), START_TIMEOUT, is_up).await? {
-            true => Ok(()),
-            false => Err(io::Error::other(format!(
-                "no task runs; see: docker service ps --no-trunc {}",
+        let error_of = |tasks: &Value| {
+            items(tasks).iter().find_map(|it| it["Status"]["Err"].as_str().map(str::to_owned))
+        };
+        let (path, began) = (tasks_path(&service.name), Instant::now());
+        self.poll(&path, START_TIMEOUT, |it| {
+            is_up(it) || began.elapsed() > TASK_ERROR_DELAY && error_of(it).is_some()
+        })
+        .await?;
+        match self.get(&path).await? {
+            tasks if is_up(&tasks) => Ok(()),
+            tasks => Err(io::Error::other(format!(
+                "{}; see: docker service ps --no-trunc {}",
+                error_of(&tasks).as_deref().unwrap_or("no task runs"),
                 service.name
             ))),
         }

@@ -1,5 +1,6 @@
 //! The leader's requests about the Docker Engine beside this node. See ADR 55.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -33,8 +34,14 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(250);
 /// The writers are stopped after this many rounds, however long those take.
 const MAX_ROUNDS: usize = 10;
 
-/// A former leader's stop must end before the next leader's start begins.
-static CONTROL_LOCK: Mutex<()> = Mutex::const_new(());
+/// A former leader's stop of a project must end before the next leader's start begins.
+fn control_lock(project: &str) -> Arc<Mutex<()>> {
+    static LOCKS: parking_lot::Mutex<BTreeMap<String, Arc<Mutex<()>>>> =
+        parking_lot::Mutex::new(BTreeMap::new());
+    let mut locks = LOCKS.lock();
+    locks.retain(|_, it| Arc::strong_count(it) > 1);
+    Arc::clone(locks.entry(project.to_owned()).or_default())
+}
 
 pub async fn serve(
     node: &StreamContext,
@@ -57,7 +64,7 @@ async fn perform(
     halves: &mut StreamHalves,
 ) -> io::Result<()> {
     let is_control = matches!(action, Action::Stop(_) | Action::SwapVolumes(_) | Action::Start(_));
-    let _lock = if is_control { Some(CONTROL_LOCK.lock().await) } else { None };
+    let _lock = if is_control { Some(control_lock(project).lock_owned().await) } else { None };
     match action {
         Action::Survey(request) if request.scans_ports => {
             let survey = wire::HostSurvey {
@@ -205,5 +212,16 @@ fn run_rounds(mut copy: LocalCopy, control: &CopyControl) -> Result<(), SendErro
                 return Err(SendError::Aborted { reason: "cancelled".to_owned() });
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::control_lock;
+
+    #[test]
+    fn a_slow_start_blocks_only_its_own_project() {
+        let _held = control_lock("blog").try_lock_owned().unwrap();
+        assert_eq!(["blog", "shop"].map(|it| control_lock(it).try_lock_owned().is_ok()), [false, true]);
     }
 }

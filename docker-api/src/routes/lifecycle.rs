@@ -211,7 +211,7 @@ impl<'a> StopOptions<'a> {
 async fn terminate(cluster: &Cluster, container: &Container, options: StopOptions<'_>) -> Result<()> {
     let mut watch = Watch::open(cluster, &container.service.id).await?;
     let has_exited = |it: &Container| it.has_exited_since(container) || it.task.is_none();
-    let grace = options.grace;
+    let mut grace = options.grace;
     let is_plain_kill =
         grace.is_zero() && !has_restart_policy(container) && container.state() == ContainerState::Running;
     if container.is_standalone() && !is_plain_kill {
@@ -221,6 +221,8 @@ async fn terminate(cluster: &Cluster, container: &Container, options: StopOption
         let options = if grace.is_zero() { StopOptions { signal: "KILL", grace } } else { options };
         options.send(cluster, container).await?;
         Box::pin(replicas::stop(cluster, container)).await?;
+        // The node kills the container itself. A signal that overtook the order would count as a crash, which discards its files.
+        grace = grace.saturating_add(KILL_TIMEOUT);
     } else if !grace.is_zero() {
         match send_signal(cluster, container, options.signal).await {
             // An older agent needs the signal's name.

@@ -82,6 +82,15 @@ impl Operations {
         if !copies_back {
             return Ok(());
         }
+        for (_, name) in Vec::from_iter(run.record.plan.volumes()) {
+            let volume = if_found(self.query(&Principal::Manager, GetAnyVolume(name.clone())).await)?;
+            if volume.is_some_and(|it| it.volume.created_at > run.record.since) {
+                return Err(failure(format!(
+                    "volume {name} was created again after the adoption, and may lack Docker's data; see: swarmctl volume undo {name}. \
+                     To continue with Docker's data, add --no-copy-back; with the cluster's, add --force"
+                )));
+            }
+        }
         run.on_engines(Action::CheckUnchanged).await.map_err(|error| {
             failure(format!(
                 "{error}. To continue with Docker's data, add --no-copy-back; with the cluster's, add --force"

@@ -113,6 +113,9 @@ async fn undo(client: &Client, name: &str, args: &AdoptArgs) -> Result<()> {
     if !args.force && before.phase == AdoptionPhase::Adopted {
         check_swarm_images(client, name).await?;
     }
+    if args.force {
+        warn_of_anonymous_volumes(&before);
+    }
     let volumes = Vec::from_iter(before.plan.volumes().map(|it| it.1.as_str())).join(", ");
     eprintln!(
         "removing stack {name}, and starting it in Docker with the images and settings that it had there"
@@ -158,6 +161,18 @@ async fn undo(client: &Client, name: &str, args: &AdoptArgs) -> Result<()> {
         );
     }
     Ok(())
+}
+
+/// `--force` skips the check that Docker still mounts them.
+fn warn_of_anonymous_volumes(record: &Adoption) {
+    for (own, name) in
+        record.plan.engines.iter().flat_map(|it| &it.volumes).filter(|it| inventory::is_anonymous(it.1))
+    {
+        eprintln!(
+            "warning: A NEW CONTAINER IN DOCKER STARTS WITHOUT THE DATA of {own}, unless its file mounts a volume with \
+             `external: true` and `name: {name}`"
+        );
+    }
 }
 
 /// Repeats the failure of the way back, unless the project has recovered since.

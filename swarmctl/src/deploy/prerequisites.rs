@@ -42,7 +42,7 @@ async fn deploy(
     wait: &WaitArgs,
 ) -> Result<(v1::ServiceSpec, v1::StackSpec)> {
     let PreparedDeployment { request, volume_seeds, edits, holds, .. } = prepared;
-    // See `up_options::apply`.
+    // See `up_options::complete_containers`.
     let planned = request.spec.iter_mut().flat_map(|it| &mut it.services);
     planned.filter(|it| it.labels.has_containers()).for_each(|it| it.stopped = false);
     let full_spec = request.spec.clone().unwrap_or_default();

@@ -24,14 +24,7 @@ pub async fn apply(
     if args.images.pull != Pull::Always {
         pulled_images::apply(client, stack).await?;
     }
-    for (name, service) in project.entries("services") {
-        if let Some(member) = stack.services.get_mut(name).filter(|it| it.spec.labels.has_containers()) {
-            member.spec.labels.set_config_hash(Some(&super::project::config_hash(service)?));
-            // `run` plans these services without deploying them, so their ports need not be free.
-            member.spec.stopped |=
-                options.run_target.iter().any(|it| it.service == *name || !it.with_dependencies);
-        }
-    }
+    complete_containers(client, options, project, stack).await?;
     match &options.adopted {
         Some(facts) => apply_docker_facts(facts, stack),
         None if args.project.mode.keeps_data_here => {
@@ -53,6 +46,28 @@ pub async fn apply(
     }
     if options.expects_exits {
         disable_retries(project, stack, &tasks);
+    }
+    Ok(())
+}
+
+/// Completes the services of exact mode.
+async fn complete_containers(
+    client: &Client,
+    options: &UpOptions,
+    project: &Project,
+    stack: &mut Stack,
+) -> Result<()> {
+    let deployed = client.list_services().await?;
+    for (name, service) in project.entries("services") {
+        let spec = stack.services.get_mut(name).map(|it| &mut it.spec);
+        let Some(spec) = spec.filter(|it| it.labels.has_containers()) else { continue };
+        spec.labels.set_config_hash(Some(&super::project::config_hash(service)?));
+        // `run` plans these services without deploying them, so their ports need not be free.
+        spec.stopped |= options.run_target.iter().any(|it| it.service == *name || !it.with_dependencies);
+        // A log driver without effect must not replace the tasks that an earlier release has deployed.
+        if deployed.iter().any(|it| it.name() == spec.name && !swarm_client::container::has_containers(it)) {
+            spec.task.container.log_driver.take_if(|it| !it.forwards_logs() && it.name != "none");
+        }
     }
     Ok(())
 }

@@ -237,6 +237,40 @@ fn shared_data_stops_an_adoption_and_a_crash_after_the_way_back_is_reported() {
 }
 
 #[test]
+fn the_way_back_is_refused_until_docker_would_start_with_the_data() {
+    let server = Server::start(1).with_project();
+    let ctl = |line, code, text| server.ctl("shop", line).assert_exit(code, text);
+    let volumes = server.docker("volume ls -q");
+    let anonymous = volumes.lines().find(|it| it.len() == 64).unwrap();
+    ctl("adopt", 0, "has moved");
+    server.cluster.ctl_ok("exec shop_db sh -c 'echo new >/anonymous/row'");
+    let [path, moved] = ["shop/dir", "shop/moved"].map(|it| server.cluster.path(it));
+    std::fs::rename(&path, &moved).unwrap();
+    ctl("adopt --undo", 1, "shop/dir was removed");
+    std::fs::rename(&moved, &path).unwrap();
+    server.docker("container prune -f");
+    server.compose("create");
+    ctl("adopt --undo", 1, anonymous);
+    let declared = format!("{{data: {{}}, old: {{external: true, name: '{anonymous}'}}}}");
+    server.cluster.write(
+        "shop/compose.yaml",
+        PROJECT.replace("/anonymous", "'old:/anonymous'").replace("{data: {}}", &declared),
+    );
+    server.compose("down");
+    server.compose("create");
+    ctl("adopt --undo", 0, "is back");
+    assert_eq!(server.compose("exec db cat /anonymous/row"), "new");
+}
+
+#[test]
+fn a_volume_that_was_created_again_does_not_replace_the_data_in_docker() {
+    let server = Server::start(1).with_project();
+    ["adopt", "up --renew-anon-volumes"].iter().for_each(|it| server.ctl("shop", it).assert_code(0));
+    server.ctl("shop", "adopt --undo").assert_exit(1, "was created again");
+    server.ctl("shop", "adopt --undo --force").assert_exit(0, "STARTS WITHOUT THE DATA");
+}
+
+#[test]
 fn an_adoption_finishes_after_its_command_or_its_daemon_was_killed() {
     interrupt(&[(0, 1), (1, 0)]);
 }
@@ -331,6 +365,10 @@ fn a_swarm_stack_without_its_file_moves_in_from_the_node_of_each_task() {
     rename_image("busybox:1", "hidden:1");
     server.ctl("laptop", "adopt --undo").assert_exit(1, "image busybox:1 was removed");
     rename_image("hidden:1", "busybox:1");
+    let data_node = server.docker("info -f {{.Swarm.NodeID}}");
+    server.docker(&format!("node update --availability drain {data_node}"));
+    server.ctl("laptop", "adopt --undo").assert_exit(1, "no active node for shop_db");
+    server.docker(&format!("node update --availability active {data_node}"));
     server.ctl("laptop", "adopt --undo").assert_code(0);
     assert_eq!(in_docker(read), "row\nnew\nnew\nsesame\nsesame");
     assert_eq!(get_path(cluster.endpoint(2, 8080), "/row").unwrap().trim(), "new");

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use swarm_model::{FailureAction, RestartCondition, ServiceSpec, SystemFields};
+use swarm_model::{FailureAction, LogDriver, RestartCondition, ServiceSpec, SystemFields};
 
 use super::Stack;
+use super::draft::read_pairs;
 use super::single_container::{apply_defaults, has_fixed_count};
 use crate::error::Error;
 use crate::yaml_node::Node;
@@ -32,6 +33,7 @@ impl Stack {
                 apply_defaults(&source.node, spec);
                 accept_exits(&source.node, spec);
                 leave_restarts_to_client(spec);
+                record_local_log_driver(&source.node, spec);
             }
         }
         Ok(())
@@ -48,6 +50,19 @@ fn record_container_name(node: &Node, spec: &mut ServiceSpec) -> Result<(), Erro
     }
     spec.labels.set_container_name(name.scalar_text().as_ref());
     Ok(())
+}
+
+/// Such a driver has no effect, but `docker inspect` shows it.
+fn record_local_log_driver(node: &Node, spec: &mut ServiceSpec) {
+    let Some(logging) = node.get("logging") else { return };
+    let name = match logging.text_of("driver") {
+        "" | "json-file" => "json-file",
+        "local" => "local",
+        _ => return,
+    };
+    let mut options = logging.get("options").map(read_pairs).unwrap_or_default();
+    options.retain(|key, _| ["max-size", "max-file", "compress"].contains(&key.as_str()));
+    spec.task.container.log_driver = Some(LogDriver { name: name.to_owned(), options });
 }
 
 /// A container that exits stays exited. Only a service with ports or routes is rolled back, because it has clients.

@@ -29,6 +29,7 @@ fn the_replicas_of_exact_mode_are_containers_for_docker() {
         (format!("c start; {names}"), "app-web-1 app-web-2 store"),
         (format!("docker rm -f $(cat old) >/dev/null; V=2 c up -d --no-recreate; {names}"), "app-web-2 store"),
         ("id=$(c ps -q db); docker exec $id touch /own; docker stop $id >&2; docker start $id >&2; docker exec $id ls /own".into(), "/own"),
+        ("for _ in $(seq 8); do docker kill store >&2; docker start store >&2; done; docker exec store ls /own".into(), "/own"),
         (format!("V=2 c --progress json up -d {events}"), "Running"),
         (format!("V=3 c --progress json up -d --dry-run {events}"), "Recreate Starting"),
         (format!("V=3 c --progress json up -d {events}"), "Recreate Starting"),
@@ -45,6 +46,7 @@ fn the_replicas_of_exact_mode_are_containers_for_docker() {
 fn live_changes_of_a_replica_last_until_it_is_recreated() {
     let Some((_cluster, shell)) = super::start(Options { nodes: 1, ..Options::default() }) else { return };
     let project = "{name: app, services: {web: {image: 'busybox:1', init: true, mem_limit: '${LIMIT:-64m}', volumes: [/anonymous],
+      logging: {options: {max-size: 1m}},
       command: [sh, -c, 'echo started >>/log; exec httpd -f -h /']}}}";
     shell.write("compose.yaml", project);
     let functions = "c() { SWARMCTL_COMPOSE=docker swarmctl compose \"$@\"; }
@@ -55,6 +57,7 @@ fn live_changes_of_a_replica_last_until_it_is_recreated() {
             "c up -d; docker ps -qf label=com.docker.compose.config-hash=$(c config --hash web | cut -d' ' -f2) | wc -l",
             "1",
         ),
+        ("docker inspect -f {{.HostConfig.LogConfig}} app-web-1", "{json-file map[max-size:1m]}"),
         ("docker network create edge >&2; docker network connect --alias live edge app-web-1", ""),
         ("docker run --rm --network edge busybox:1 busybox wget -qO- live/log", "started"),
         ("docker update -m 32m --restart unless-stopped app-web-1 >&2; docker rename app-web-1 blue", ""),
