@@ -3,4 +3,5 @@
 pub mod atomic_file;
 pub mod interrupt;
 pub mod output;
+pub mod plugin_signal;
 pub mod prompt;

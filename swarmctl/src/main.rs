@@ -62,6 +62,7 @@ fn main() -> ExitCode {
             return report_failure(&failure::Failure::failed(format!("cannot start swarmctl: {error}")));
         }
     };
+    runtime.spawn(display::plugin_signal::forward());
     let result = runtime.block_on(commands::run(cli));
     // Do not wait for threads that are blocked on a read, e.g. of stdin.
     runtime.shutdown_background();

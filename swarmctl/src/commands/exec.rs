@@ -290,6 +290,7 @@ impl Signals {
             _ = self.terminate.recv() => SignalKind::terminate(),
             _ = self.hang_up.recv() => SignalKind::hangup(),
         };
+        crate::display::plugin_signal::record_own_signal();
         self.interrupt_count += 1;
         let number = u8::try_from(kind.as_raw_value()).unwrap_or(0);
         if self.interrupt_count >= MAX_INTERRUPTS {

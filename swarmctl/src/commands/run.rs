@@ -215,6 +215,7 @@ impl TerminationSignals {
             _ = self.terminate.recv() => SignalKind::terminate(),
             _ = self.hang_up.recv() => SignalKind::hangup(),
         };
+        crate::display::plugin_signal::record_own_signal();
         exec::SIGNAL_EXIT_BASE + u8::try_from(kind.as_raw_value()).unwrap_or(0)
     }
 }

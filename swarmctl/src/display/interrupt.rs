@@ -21,6 +21,7 @@ pub async fn wait_for_ctrl_c() {
         }
     });
     signals.recv().await;
+    super::plugin_signal::record_own_signal();
     WAS_HANDLED.store(true, Ordering::Relaxed);
 }
 

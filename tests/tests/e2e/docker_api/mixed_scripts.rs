@@ -101,3 +101,22 @@ fn a_port_can_be_published_as_soon_as_its_program_has_ended() {
     drop(listener);
     cluster.ctl_ok(&format!("up -f '{file}'"));
 }
+
+#[test]
+fn a_signal_to_docker_stops_the_project_of_its_plugin_gracefully() {
+    let Some((_cluster, shell)) = super::start(Options { nodes: 1, ..Options::default() }) else { return };
+    let project = r#"{name: app, services: {web: {image: 'busybox:1', stop_grace_period: 1m,
+      command: [sh, -c, 'trap "sleep 2; exit 5" TERM; echo listening; sleep 1d & wait']}}}"#;
+    shell.write("compose.yaml", project);
+    shell
+        .ok("mkdir -p .docker/cli-plugins; ln -sf $(command -v swarmctl) .docker/cli-plugins/docker-compose");
+    // The second target is the process group.
+    for target in ["$!", "-$!"] {
+        let script = format!(
+            "set -m; : >log; docker compose up >log &
+            timeout 120 sh -c 'until grep -q listening log; do sleep 0.1; done'
+            kill -- {target}; timeout 120 docker wait app-web-1; wait; docker compose down >&2"
+        );
+        shell.check(&script, "5");
+    }
+}
