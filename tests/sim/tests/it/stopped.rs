@@ -177,7 +177,9 @@ fn replicas_keep_their_tasks_only_in_a_requested_change_of_live_settings() {
         assert_eq!(after.len(), 2);
         for view in after {
             assert_eq!(before.contains(&view.task.id), is_requested && !changes_more, "step {step}");
-            assert_eq!(view.status.settings_version > 0, is_requested, "step {step}");
+            let sent = &world.agent_of(&view.task).tasks()[&view.task.id].assignment;
+            assert_eq!(sent.spec.limits, spec.task.limits, "step {step}");
+            assert_eq!(sent.settings_version > 0, is_requested, "step {step}");
         }
     }
 }
