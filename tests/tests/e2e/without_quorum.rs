@@ -191,6 +191,11 @@ fn a_rebooted_worker_serves_its_routes_and_stores_keys_only_on_request() {
         RouteClient::http(cluster.address(node), "open.test").wait("/");
         assert_eq!(RouteClient::http(cluster.address(node), "closed.test").get("/").unwrap().status, status);
     }
+    // The kernel forwards a port a moment before the daemon records that.
+    eventually("the node with the keys reports that it serves", || {
+        let status = swarm_tests::e2e::status(cluster.endpoint(3, 7100), "/80");
+        swarm_tests::e2e::ensure(status == Ok(200), status)
+    });
     assert_eq!(
         [2, 3].map(|node| swarm_tests::e2e::status(cluster.endpoint(node, 7100), "/80")),
         [Ok(503), Ok(200)]
