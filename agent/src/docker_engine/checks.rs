@@ -15,6 +15,8 @@ use super::{DockerEngine, blocking, escape, items, project_of, text};
 
 /// A container that exits within this time has failed to start.
 const STABLE_PERIOD: Duration = Duration::from_secs(3);
+/// A container may crash until its dependencies are ready, and Swarm restarts it only after 5 s.
+const MAX_STABILITY_CHECKS: usize = 8;
 
 fn missing(kind: &str, name: &str, fix: &str) -> io::Error {
     io::Error::other(format!("Docker's {kind} {name} was removed; {fix}"))
@@ -92,8 +94,17 @@ impl DockerEngine {
         ensure(has_node || !was_running, format!("Swarm has no active node for {name}; see: docker node ls"))
     }
 
-    /// Fails unless everything that ran before the adoption runs, and does so for a while without a restart.
+    /// Fails unless everything that ran before the adoption soon runs for a while without a restart.
     pub async fn check_running(&self, plan: &AdoptedEngine) -> io::Result<()> {
+        for _ in 1..MAX_STABILITY_CHECKS {
+            if self.check_stable(plan).await.is_ok() {
+                return Ok(());
+            }
+        }
+        self.check_stable(plan).await
+    }
+
+    async fn check_stable(&self, plan: &AdoptedEngine) -> io::Result<()> {
         let before = self.current_runs(plan).await?;
         if !before.is_empty() {
             sleep(STABLE_PERIOD).await;

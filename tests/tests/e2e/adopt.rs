@@ -218,7 +218,7 @@ fn status_reports_a_directory_that_docker_writes_to_or_that_was_left_behind() {
 }
 
 #[test]
-fn shared_data_stops_an_adoption_and_a_crash_after_the_way_back_is_reported() {
+fn shared_data_stops_an_adoption_and_a_crash_loop_after_the_way_back_is_reported() {
     let server = Server::start(1).with_project();
     for mount in ["shop_data:/shared", "shop_data:/shared:ro"] {
         server.docker(&format!("run -d --init --name neighbour -v {mount} busybox:1"));
@@ -227,10 +227,13 @@ fn shared_data_stops_an_adoption_and_a_crash_after_the_way_back_is_reported() {
     }
     server.cluster.write(
         "shop/compose.yaml",
-        PROJECT.replace("sleep 1d", "[ -e /data/migrated ] && sleep 1 && exit 1; sleep 1d"),
+        PROJECT
+            .replace("sleep 1d", "(rm /data/once || [ -e /data/migrated ]) && sleep 1 && exit 1; sleep 1d"),
     );
     server.compose("up --detach");
     server.ctl("shop", "adopt").assert_code(0);
+    server.cluster.ctl_ok("exec shop_db touch /data/once");
+    ["adopt --undo", "adopt"].iter().for_each(|it| server.ctl("shop", it).assert_code(0));
     server.cluster.ctl_ok("exec shop_db touch /data/migrated");
     server.ctl("shop", "adopt --undo").assert_exit(1, "shop-db-1 has failed after its start");
     server.cluster.wait_text(1, "status", 0, "docker logs shop-db-1");
