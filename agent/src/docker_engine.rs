@@ -1,6 +1,6 @@
 //! A client of the Docker Engine that runs beside this node. The engine is trusted, but its containers' files are not.
 
-pub mod checks;
+mod checks;
 mod control;
 pub mod inventory;
 pub mod stored_containers;
