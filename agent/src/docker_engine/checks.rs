@@ -1,12 +1,14 @@
 //! Checks that Docker can start a project with its data, and that it keeps it running. Nothing here changes the engine.
 
 use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::Path;
 use std::time::Duration;
 
 use serde_json::Value;
 use swarm_errors::if_found;
 use swarm_proto::v1::{AdoptedContainer, AdoptedEngine, AdoptedService};
+use tokio::net::TcpSocket;
 use tokio::time::sleep;
 
 use super::control::tasks_path;
@@ -37,10 +39,11 @@ impl DockerEngine {
                 .ok_or_else(|| missing("container", name, "create it again with: docker compose create"))?;
             if *was_running {
                 self.check_container(&found).await?;
-                check_ports(&found, items(&running))?;
+                check_ports(&found)?;
             }
             mounts.extend(items(&found["Mounts"]).iter().map(|it| text(&it["Name"]).to_owned()));
         }
+        self.check_host(project, plan).await?;
         for service in &plan.services {
             self.check_service(service).await?;
         }
@@ -59,6 +62,18 @@ impl DockerEngine {
         Ok(())
     }
 
+    /// Fails if Swarm's tasks cannot start on this node any more. Without an engine, Swarm places them elsewhere.
+    pub async fn check_host(&self, project: &str, plan: &AdoptedEngine) -> io::Result<()> {
+        let Ok(running) = self.get("/containers/json").await else { return Ok(()) };
+        if items(&running).iter().any(|it| project_of(&it["Labels"]) == project) {
+            return Ok(());
+        }
+        for (port, protocol) in plan.task_ports.iter().filter_map(|it| it.split_once('/')) {
+            check_port("", port, protocol)?;
+        }
+        check_paths(plan.task_paths.clone()).await
+    }
+
     async fn check_container(&self, container: &Value) -> io::Result<()> {
         for (network, it) in container["NetworkSettings"]["Networks"].as_object().into_iter().flatten() {
             let id = it["NetworkID"].as_str().filter(|it| !it.is_empty()).unwrap_or(network);
@@ -67,11 +82,7 @@ impl DockerEngine {
         }
         // Docker would start the container on a new, empty directory.
         let binds = items(&container["Mounts"]).iter().filter(|it| it["Type"] == "bind");
-        let sources = Vec::from_iter(binds.map(|it| text(&it["Source"]).to_owned()));
-        let gone = blocking(move || Ok(sources.into_iter().find(|it| !Path::new(it).exists()))).await?;
-        gone.map_or(Ok(()), |path| {
-            Err(missing("bind mount", &path, "put it back, or link it to its new place"))
-        })
+        check_paths(binds.map(|it| text(&it["Source"]).to_owned()).collect()).await
     }
 
     async fn check_service(
@@ -160,28 +171,44 @@ fn check_writers(project: &str, plan: &AdoptedEngine, running: &[Value]) -> io::
     Ok(())
 }
 
-/// Fails if another container has taken a port of a stopped one.
-fn check_ports(container: &Value, running: &[Value]) -> io::Result<()> {
+async fn check_paths(paths: Vec<String>) -> io::Result<()> {
+    let gone = blocking(move || Ok(paths.into_iter().find(|it| !Path::new(it).exists()))).await?;
+    gone.map_or(Ok(()), |path| Err(missing("bind mount", &path, "put it back, or link it to its new place")))
+}
+
+fn check_ports(container: &Value) -> io::Result<()> {
     let ports =
         container["HostConfig"]["PortBindings"].as_object().filter(|_| container["State"]["Running"] != true);
-    for (target, binding) in
-        ports.into_iter().flatten().flat_map(|(key, all)| items(all).iter().map(move |it| (key, it)))
-    {
-        let Ok(port) = text(&binding["HostPort"]).parse::<u16>() else { continue };
-        let collides = |it: &Value| {
-            let (own, other) = (text(&binding["HostIp"]), text(&it["IP"]));
-            it["PublicPort"] == port
-                && target.ends_with(text(&it["Type"]))
-                && (["", "0.0.0.0", other].contains(&own) || other == "0.0.0.0")
-        };
-        if let Some(other) = running.iter().find(|it| items(&it["Ports"]).iter().any(collides)) {
-            return Err(io::Error::other(format!(
-                "Docker's container {} has taken port {port}; stop it first",
-                other["Names"][0]
-            )));
-        }
+    for (target, bindings) in ports.into_iter().flatten() {
+        let protocol = target.split_once('/').map_or("tcp", |it| it.1);
+        items(bindings)
+            .iter()
+            .try_for_each(|it| check_port(text(&it["HostIp"]), text(&it["HostPort"]), protocol))?;
     }
     Ok(())
+}
+
+/// Binds the port, as Docker will. The cluster's published ports have no sockets.
+fn check_port(address: &str, port: &str, protocol: &str) -> io::Result<()> {
+    let Ok(port) = port.parse() else { return Ok(()) };
+    let address = SocketAddr::new(address.parse().unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), port);
+    let bound = match protocol {
+        "tcp" => bind_without_listening(address),
+        "udp" => UdpSocket::bind(address).map(drop),
+        _ => Ok(()),
+    };
+    bound.map_err(|error| {
+        io::Error::other(format!(
+            "Docker could not publish {address}/{protocol}: {error}; see: ss -lnp 'sport = {port}'"
+        ))
+    })
+}
+
+/// A listener would take loopback connections from the service that still runs.
+fn bind_without_listening(address: SocketAddr) -> io::Result<()> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)
 }
 
 #[cfg(test)]
@@ -201,16 +228,17 @@ mod tests {
 
     #[test]
     fn only_a_port_with_the_same_number_protocol_and_address_is_taken() {
-        let stopped = json!({"HostConfig": {"PortBindings": {"80/tcp": [{"HostIp": "127.0.0.1", "HostPort": "8080"}]}}});
-        for (port, protocol, address, is_taken) in [
-            (8080, "tcp", "0.0.0.0", true),
-            (8080, "tcp", "127.0.0.1", true),
-            (8080, "tcp", "127.0.0.2", false),
-            (8080, "udp", "0.0.0.0", false),
-            (8081, "tcp", "0.0.0.0", false),
+        let program = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = program.local_addr().unwrap().port().to_string();
+        for (target, address, is_taken) in [
+            ("80/tcp", "", true),
+            ("80/tcp", "127.0.0.1", true),
+            ("80/tcp", "127.0.0.2", false),
+            ("80/udp", "127.0.0.1", false),
         ] {
-            let other = json!({"Ports": [{"PublicPort": port, "Type": protocol, "IP": address}]});
-            assert_eq!(check_ports(&stopped, &[other]).is_err(), is_taken, "{address}:{port}/{protocol}");
+            let stopped =
+                json!({"HostConfig": {"PortBindings": {target: [{"HostIp": address, "HostPort": port}]}}});
+            assert_eq!(check_ports(&stopped).is_err(), is_taken, "{address} {target}");
         }
     }
 }

@@ -9,7 +9,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 use swarm_errors::if_found;
 use swarm_proto::v1::{AdoptedContainer, AdoptedEngine, AdoptedService};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::volumes::is_anonymous;
 use super::{CHANGE_TIMEOUT, DockerEngine, escape, items, project_of, text};
@@ -21,6 +21,8 @@ const MAX_UPDATE_RETRIES: usize = 10;
 const START_TIMEOUT: Duration = Duration::from_mins(1);
 /// Swarm may place a task a moment after it has first found no node.
 const TASK_ERROR_DELAY: Duration = Duration::from_secs(3);
+/// Swarm's default restart delay. Waiting longer for other services costs more than a crash does.
+const MAX_HEAD_START: Duration = Duration::from_secs(5);
 
 pub(super) fn tasks_path(service: &str) -> String {
     format!(
@@ -145,7 +147,7 @@ impl DockerEngine {
         for group in by_depth(plan) {
             results.extend(join_all(group.into_iter().map(|it| self.start_container(it))).await);
         }
-        results.extend(join_all(plan.services.iter().map(|it| self.start_service(it))).await);
+        results.extend(self.start_services(&plan.services).await);
         results.into_iter().collect::<io::Result<()>>()?;
         for name in plan.volumes.values().filter(|it| is_anonymous(it)) {
             if_found(
@@ -174,6 +176,23 @@ impl DockerEngine {
             .await?;
         }
         Ok(())
+    }
+
+    /// A service with ports starts after those before it, because a proxy such as nginx exits if a name does not resolve.
+    async fn start_services(&self, services: &[AdoptedService]) -> Vec<io::Result<()>> {
+        let started = &tokio::sync::watch::Sender::new(vec![false; services.len()]);
+        join_all(services.iter().enumerate().map(|(index, service)| async move {
+            let spec = &mut self.get(&format!("/services/{}", escape(&service.name))).await?["Spec"].take();
+            resume(spec, service);
+            if !items(&spec["EndpointSpec"]["Ports"]).is_empty() {
+                let mut others = started.subscribe();
+                drop(timeout(MAX_HEAD_START, others.wait_for(|it| !it[..index].contains(&false))).await);
+            }
+            let result = self.start_service(service).await;
+            started.send_modify(|it| it[index] = true);
+            result
+        }))
+        .await
     }
 
     async fn start_service(&self, service: &AdoptedService) -> io::Result<()> {

@@ -50,7 +50,7 @@ pub async fn serve(
 ) -> Result<(), Status> {
     let result = match (node.executor.docker_engine(), request.action) {
         (Some(engine), Some(action)) => perform(node, &engine, &request.project, action, &mut halves).await,
-        (None, Some(Action::Survey(_))) => Ok(()),
+        (None, Some(Action::Survey(_) | Action::CheckHost(_))) => Ok(()),
         _ => Err(io::Error::other(super::UNSUPPORTED_MESSAGE)),
     };
     send_result(result, halves).await
@@ -94,6 +94,7 @@ async fn perform(
         }
         Action::Copy(request) => copy(node, engine, request, halves).await,
         Action::Check(plan) => engine.check(project, &plan).await,
+        Action::CheckHost(plan) => engine.check_host(project, &plan).await,
         Action::HoldVolumes(plan) => engine.hold_volumes(&plan).await,
         Action::Stop(plan) => {
             engine.stop(project, &engine.without_removed(plan).await?).await?;

@@ -46,6 +46,11 @@ fn if_found<T>(result: Result<T>) -> Result<Option<T>> {
     }
 }
 
+/// Docker still has the ports.
+fn check_writers(engine: v1::AdoptedEngine) -> Action {
+    Action::Check(v1::AdoptedEngine { task_ports: Vec::new(), ..engine })
+}
+
 fn check_objects(engine: v1::AdoptedEngine) -> Action {
     Action::Check(v1::AdoptedEngine { writers: Vec::new(), ..engine })
 }
@@ -79,6 +84,13 @@ impl Operations {
         let Some(record) = record.filter(|it| it.phase == AdoptionPhase::Adopted) else { return Ok(()) };
         let run = Run { operations: self, stack, record, deployment: None, copies: Vec::new() };
         run.on_engines(check_objects).await?;
+        for engine in Vec::from_iter(run.record.plan.engines.iter().filter(|it| it.is_idle())) {
+            // Swarm does not need a node without data, so that node may be gone.
+            let request = docker_request(stack, Action::CheckHost(engine.into()));
+            if let Ok(check) = self.open_node_stream(engine.node, request).await {
+                check.output().await?;
+            }
+        }
         if !copies_back {
             return Ok(());
         }
@@ -131,7 +143,7 @@ impl Run<'_> {
                 self.pull_images().await?;
                 self.create_volumes().await?;
                 self.start_copies().await?;
-                self.on_engines(Action::Check).await
+                self.on_engines(check_writers).await
             }
             AdoptionPhase::StoppingDocker => {
                 self.deployment()?;

@@ -57,12 +57,18 @@ pub struct AdoptedEngine {
     pub node: NodeId,
     /// The containers of a Compose project.
     pub containers: Vec<AdoptedContainer>,
-    /// The services of a stack, on one manager of its Swarm.
+    /// The services of a stack, on one manager of its Swarm, in the order of their start.
     pub services: Vec<AdoptedService>,
     /// Docker's names of the copied volumes, by their names in the cluster.
     pub volumes: BTreeMap<String, String>,
     /// The IDs of the running containers with data. If one is replaced before the switch, the plan is outdated.
     pub writers: Vec<String>,
+    /// The host paths that Swarm's tasks mounted. Swarm removes their containers, so the way back cannot ask those.
+    #[serde(default)]
+    pub task_paths: BTreeSet<String>,
+    /// The ports that those tasks published, e.g. `80/tcp`.
+    #[serde(default)]
+    pub task_ports: BTreeSet<String>,
 }
 
 impl AdoptedEngine {
@@ -93,6 +99,7 @@ pub struct AdoptedContainer {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdoptedService {
     pub name: String,
+    /// False for a service that was already crashing.
     pub was_running: bool,
     /// The Swarm's ID of the node with the service's data, or empty.
     pub data_node: String,

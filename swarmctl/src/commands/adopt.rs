@@ -6,6 +6,7 @@ mod differences;
 mod inventory;
 mod objects;
 mod plan;
+mod replace;
 mod source;
 mod storage;
 
@@ -73,20 +74,32 @@ async fn adopt(client: &Client, name: &str, args: AdoptArgs) -> Result<()> {
     let plan = plan::Plan::new(&source, &args);
     plan.print(&source);
     plan.check(args.force)?;
+    let mut replacement = replace::Replacement::plan(client, &source, args.force).await?;
     if args.dry_run {
         return Ok(());
     }
     confirm(args.yes).await?;
-    let has_stack = source.cluster.has_stack;
-    switch(client, name, &plan, source).await.inspect_err(|_| {
-        if has_stack || !plan.replaced_volumes.is_empty() {
-            eprintln!("note: to restore what --replace has removed, see swarmctl volume undo --help, then run swarmctl up");
-        }
-    })
+    let switched = switch(client, name, &plan, source, &mut replacement).await;
+    if switched.is_err()
+        && let Err(failure) = replacement.restore(client, name, args.timeout).await
+    {
+        eprintln!(
+            "warning: {name} MAY BE DOWN: {}; see swarmctl volume trash, then run swarmctl up",
+            failure.to_one_line()
+        );
+    }
+    switched
 }
 
-async fn switch(client: &Client, name: &str, plan: &plan::Plan, mut source: source::Source) -> Result<()> {
+async fn switch(
+    client: &Client,
+    name: &str,
+    plan: &plan::Plan,
+    mut source: source::Source,
+    replacement: &mut replace::Replacement,
+) -> Result<()> {
     bring::bring_objects(client, plan, &mut source).await?;
+    replacement.remove(client, plan, &source).await?;
     let deploy = DeployArgs { stack_args: source.stack_args, ..DeployArgs::default() };
     let mut prepared = prepare(client, &deploy.stack_args, &[], BuildPurpose::Deployment, false).await?;
     prepared.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));

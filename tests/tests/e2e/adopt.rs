@@ -164,6 +164,28 @@ fn a_failed_adoption_returns_with_the_writes_that_its_tasks_have_accepted() {
 }
 
 #[test]
+fn a_failed_replacement_brings_back_the_stack_that_served() {
+    let server = Server::start(1);
+    let project = "{name: shop, volumes: {data: }, services: {db: {image: 'busybox:1', init: true, volumes: ['data:/data'],
+        healthcheck: {test: '! grep docker /data/row', interval: 200ms, retries: 1}}}}";
+    server.cluster.write("shop/compose.yaml", project);
+    server.cluster.write("shop/other.yaml", project.replace("retries: 1", "retries: 2"));
+    ["up --detach", "exec db sh -c 'echo docker >/data/row'", "stop"]
+        .iter()
+        .for_each(|it| drop(server.compose(it)));
+    server.cluster.load(&busybox_image("busybox:1"));
+    server.ctl("shop", "up").assert_code(0);
+    server.cluster.ctl_ok("exec shop_db sh -c 'echo cluster >/data/row'");
+    server.ctl("shop", "adopt --replace -f other.yaml").assert_exit(1, "cannot restore the stack");
+    let failed = server.ctl("shop", "adopt --replace --timeout 3s");
+    assert!(
+        failed.stderr.contains("was not adopted") && !failed.stderr.contains("MAY BE DOWN"),
+        "{failed:?}"
+    );
+    assert_eq!(server.cluster.ctl_ok("exec shop_db cat /data/row"), "cluster\n");
+}
+
+#[test]
 fn changes_in_docker_after_an_adoption_are_reported_and_never_overwritten_silently() {
     let server = Server::start(1).with_project();
     let ctl = |line, code, text| server.ctl("shop", line).assert_exit(code, text);
@@ -316,7 +338,7 @@ services:
     secrets: [{source: key, target: password}]
     configs: [settings]
     deploy: {endpoint_mode: dnsrr, placement: {constraints: [node.labels.disk==ssd]}, resources: {limits: {memory: 64M}}}
-  agent: {image: 'busybox:1', init: true, deploy: {mode: global, endpoint_mode: dnsrr}}
+  agent: {image: 'busybox:1', init: true, volumes: ['./key:/key:ro'], deploy: {mode: global, endpoint_mode: dnsrr}}
 volumes: {data: {}}
 secrets: {key: {file: ./key}}
 configs: {settings: {file: ./key}}";
@@ -368,6 +390,16 @@ fn a_swarm_stack_without_its_file_moves_in_from_the_node_of_each_task() {
     rename_image("busybox:1", "hidden:1");
     server.ctl("laptop", "adopt --undo").assert_exit(1, "image busybox:1 was removed");
     rename_image("hidden:1", "busybox:1");
+    let [path, moved] = ["shop/key", "shop/moved"].map(|it| cluster.path(it));
+    std::fs::rename(&path, &moved).unwrap();
+    server.ctl("laptop", "adopt --undo").assert_exit(1, "shop/key was removed");
+    std::fs::rename(&moved, &path).unwrap();
+    server.docker("run -d --init --name program --network host busybox:1 busybox httpd -f -p 8080");
+    eventually("the port is taken", || {
+        ensure(server.docker("exec program busybox netstat -ltn").contains(":8080"), "free")
+    });
+    server.ctl("laptop", "adopt --undo").assert_exit(1, "could not publish 0.0.0.0:8080/tcp");
+    server.docker("rm -f program");
     let data_node = server.docker("info -f {{.Swarm.NodeID}}");
     server.docker(&format!("node update --availability drain {data_node}"));
     server.ctl("laptop", "adopt --undo").assert_exit(1, "no active node for shop_db");

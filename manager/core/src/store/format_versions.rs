@@ -636,7 +636,7 @@ structs! {
     PathNodes { nodes }
     Adoption { plan, phase, request, since, failure, obstacle, copies_back, stopped_services, has_docker_failed }
     AdoptionPlan { engines, running, timeout }
-    AdoptedEngine { node, containers, services, volumes, writers }
+    AdoptedEngine { node, containers, services, volumes, writers, task_paths, task_ports }
     AdoptedContainer { name, restart_policy, max_retries, was_running, was_failing, depth, is_awaited }
     AdoptedService { name, was_running, data_node, anonymous_volumes }
     Delivery { before, after, rollback }

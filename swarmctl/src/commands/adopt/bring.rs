@@ -4,9 +4,6 @@ use swarm_proto::v1;
 
 use super::plan::{Image, Plan};
 use super::source::Source;
-use crate::cli::WaitArgs;
-use crate::commands::compose::down::remove_volumes;
-use crate::commands::stack::removal;
 use crate::connection::client::Client;
 use crate::failure::Result;
 
@@ -17,17 +14,6 @@ pub async fn bring_objects(client: &Client, plan: &Plan, source: &mut Source) ->
         facts.images.extend(image.services.iter().map(|it| (it.clone(), digest.clone())));
     }
     source.stack_args.up.adopted = Some(facts);
-    if source.cluster.has_stack {
-        removal::remove(
-            client,
-            &source.docker.name,
-            false,
-            false,
-            &WaitArgs { quiet: true, ..WaitArgs::default() },
-        )
-        .await?;
-    }
-    remove_volumes(client, Vec::from_iter(plan.replaced_volumes.clone()), false).await?;
     for node in &plan.labelled_nodes {
         let (node_id, version) = (node.id.clone(), node.meta.unwrap_or_default().version);
         client.nodes().update(v1::UpdateNodeRequest { node_id, version, spec: node.spec.clone() }).await?;
@@ -38,7 +24,14 @@ pub async fn bring_objects(client: &Client, plan: &Plan, source: &mut Source) ->
     for request in &plan.files {
         client.files().create(request.clone()).await?;
     }
-    for request in &plan.external_volumes {
+    create_volumes(client, plan, false).await
+}
+
+/// Creates either the external volumes that `--replace` has removed, or the others.
+pub async fn create_volumes(client: &Client, plan: &Plan, are_replaced: bool) -> Result<()> {
+    for request in
+        plan.external_volumes.iter().filter(|it| plan.replaced_volumes.contains(&it.name) == are_replaced)
+    {
         // The name of a removed volume is taken until its node has deleted the data.
         let is_taken = |it: &tonic::Status| {
             matches!(it.code(), tonic::Code::AlreadyExists | tonic::Code::FailedPrecondition)

@@ -68,9 +68,8 @@ impl<'a> Container<'a> {
 
     /// Whether the cluster's task must become ready.
     pub fn is_working(self) -> bool {
-        let seconds = |it: &Value| text(it).parse::<jiff::Timestamp>().map_or(0, jiff::Timestamp::as_second);
         let state = &self.json["State"];
-        let uptime = seconds(&self.engine.json["info"]["SystemTime"]) - seconds(&state["StartedAt"]);
+        let uptime = self.engine.seconds_since(&state["StartedAt"]);
         let is_crashing = self.json["RestartCount"].as_u64() > Some(1) && uptime < MIN_STABLE_SECONDS;
         state["Status"] == "running" && state["Health"]["Status"] != "unhealthy" && !is_crashing
     }
@@ -93,6 +92,11 @@ impl<'a> Container<'a> {
 }
 
 impl Engine {
+    fn seconds_since(&self, time: &Value) -> i64 {
+        let seconds = |it: &Value| text(it).parse::<jiff::Timestamp>().map_or(0, jiff::Timestamp::as_second);
+        seconds(&self.json["info"]["SystemTime"]) - seconds(time)
+    }
+
     pub fn swarm_id(&self) -> &str {
         text(&self.json["info"]["Swarm"]["NodeID"])
     }
@@ -192,6 +196,22 @@ impl Inventory {
         }
     }
 
+    /// Whether Swarm keeps replacing the service's tasks. Each has a new container, so no restart is counted.
+    pub fn is_crashing(&self, service: &str) -> bool {
+        let Some((manager, service)) = self.swarm().zip(self.swarm_services().remove(service)) else {
+            return false;
+        };
+        let tasks = items(&manager.json["tasks"])
+            .iter()
+            .filter(|it| it["ServiceID"] == service["ID"])
+            .map(|it| &it["Status"]);
+        let is_stable = |it: &Value| {
+            it["State"] == "running" && manager.seconds_since(&it["Timestamp"]) >= MIN_STABLE_SECONDS
+        };
+        tasks.clone().filter(|it| it["State"] == "failed" || it["State"] == "complete").count() > 1
+            && !tasks.clone().any(is_stable)
+    }
+
     /// Returns a secret that a container has, or a config of the Swarm.
     pub fn file(&self, kind: swarm_model::FileKind, name: &str) -> Option<Vec<u8>> {
         use base64::Engine as _;
@@ -202,6 +222,26 @@ impl Inventory {
                 .engines
                 .iter()
                 .find_map(|it| Some(it.facts.secrets.get(&format!("{kind} {name}"))?.to_vec())),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_swarm_service_is_crashing_after_two_failures_until_a_task_keeps_running() {
+        let task = |state, second| json!({"ServiceID": "s", "Status": {"State": state, "Timestamp": format!("2026-01-01T00:00:{second}Z")}});
+        for (failures, started, expected) in [(0, 58, false), (1, 58, false), (2, 58, true), (2, 30, false)] {
+            let tasks = [vec![task("failed", 10); failures], vec![task("running", started)]].concat();
+            let json = json!({"info": {"SystemTime": "2026-01-01T00:00:59Z"}, "services": [{"ID": "s", "Spec": {"Name": "shop_db"}}], "tasks": tasks});
+            let engine =
+                Engine { id: NodeId::from_u128(1), host: String::new(), json, facts: Default::default() };
+            let docker = Inventory { name: "shop".to_owned(), engines: vec![engine], errors: Vec::new() };
+            assert_eq!(docker.is_crashing("db"), expected, "{failures} {started}");
         }
     }
 }

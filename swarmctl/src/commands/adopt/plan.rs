@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde_json::Value;
 use swarm_compose::cluster::Stack;
 use swarm_model::{
     AdoptedContainer, AdoptedEngine, AdoptedService, AdoptionPlan, DependencyCondition, NodeId, ServiceSpec,
 };
 use swarm_proto::v1;
 
-use super::inventory::{is_anonymous, items, text};
+use super::inventory::{Inventory, is_anonymous, items, text};
 use super::source::{Source, not_found};
 use crate::cli::{AdoptArgs, DockerFacts};
 use crate::deploy::change_text::note_lines;
@@ -85,6 +86,8 @@ impl Plan {
                 services: Vec::new(),
                 volumes: BTreeMap::new(),
                 writers: Vec::new(),
+                task_paths: BTreeSet::new(),
+                task_ports: BTreeSet::new(),
             });
         }
         &mut engines[at]
@@ -133,7 +136,7 @@ impl Plan {
         }
     }
 
-    fn add_swarm_services(&mut self, Source { docker, .. }: &Source) {
+    fn add_swarm_services(&mut self, Source { docker, stack, .. }: &Source) {
         let Some(manager) = docker.swarm() else { return };
         let nodes = items(&manager.json["nodes"]);
         for task in items(&manager.json["tasks"]).iter().filter(|it| it["DesiredState"] == "running") {
@@ -147,7 +150,8 @@ impl Plan {
                 ));
             }
         }
-        for (name, service) in docker.swarm_services() {
+        for (name, service) in in_start_order(docker, stack) {
+            self.add_host_resources(docker, name, service);
             let (containers, mode) = (docker.current(name), &service["Spec"]["Mode"]);
             let was_running = containers.iter().any(|it| it.is_running());
             if mode["Replicated"].is_null() && mode["Global"].is_null() {
@@ -159,7 +163,7 @@ impl Plan {
             let first = containers.first().filter(|first| {
                 mode["Global"].is_null() && containers.iter().all(|it| it.engine.id == first.engine.id)
             });
-            let is_copied = |it: &&serde_json::Value| {
+            let is_copied = |it: &&Value| {
                 self.switch.engines.iter().flat_map(|it| it.volumes.values()).any(|name| it["Name"] == *name)
             };
             let copied = Vec::from_iter(first.iter().flat_map(|it| it.mounts()).filter(is_copied));
@@ -168,7 +172,7 @@ impl Plan {
             let anonymous = copied.iter().filter(|it| is_anonymous(text(&it["Name"])));
             self.engine(manager.id).services.push(AdoptedService {
                 name: text(&service["Spec"]["Name"]).to_owned(),
-                was_running,
+                was_running: was_running && !docker.is_crashing(name),
                 data_node: first
                     .filter(|_| has_data && nodes.len() > 1)
                     .map_or("", |it| it.engine.swarm_id())
@@ -186,6 +190,19 @@ impl Plan {
         }
     }
 
+    fn add_host_resources(&mut self, docker: &Inventory, name: &str, service: &Value) {
+        for task in docker.current(name).into_iter().filter(|it| it.is_running()) {
+            let (engine, binds) =
+                (self.engine(task.engine.id), task.mounts().iter().filter(|it| it["Type"] == "bind"));
+            engine.task_paths.extend(binds.map(|it| text(&it["Source"]).to_owned()));
+            let fixed =
+                |it: &Value| Some(format!("{}/{}", it["PublishedPort"].as_u64()?, text(&it["Protocol"])));
+            engine
+                .task_ports
+                .extend(items(&service["Spec"]["EndpointSpec"]["Ports"]).iter().filter_map(fixed));
+        }
+    }
+
     /// A service that Docker does not run stays stopped, unless a running one needs it or the whole project is stopped.
     fn add_state(&mut self, Source { docker, stack, .. }: &Source, name: &str, spec: &ServiceSpec) {
         let runs = |name: &str| docker.current(name).iter().any(|it| it.is_running());
@@ -200,8 +217,10 @@ impl Plan {
         let hosts = Vec::from_iter(containers.iter().map(|it| it.engine.host.as_str())).join(", ");
         let state = if runs(name) {
             self.switch.running.extend(
-                (containers.iter().all(|it| it.is_working()) && !spec.mode.is_job())
-                    .then(|| spec.name.clone()),
+                (containers.iter().all(|it| it.is_working())
+                    && !docker.is_crashing(name)
+                    && !spec.mode.is_job())
+                .then(|| spec.name.clone()),
             );
             format!("runs in Docker on {hosts}")
         } else if needed.is_empty() || needed.iter().any(|it| it.name == spec.name) || spec.schedule.is_some()
@@ -261,6 +280,17 @@ impl Plan {
             None => Ok(()),
         }
     }
+}
+
+/// Services with ports come last. Stack files often lack `depends_on`, so a web port also marks the entry point.
+fn in_start_order<'a>(docker: &'a Inventory, stack: &Stack) -> Vec<(&'a str, &'a Value)> {
+    let (depths, mut all) = (dependency_depths(stack), Vec::from_iter(docker.swarm_services()));
+    all.sort_by_key(|(_, service)| {
+        let ports = items(&service["Spec"]["EndpointSpec"]["Ports"]);
+        let is_web = ports.iter().any(|it| it["PublishedPort"] == 80 || it["PublishedPort"] == 443);
+        (!ports.is_empty(), depths.get(text(&service["Spec"]["Name"])), is_web)
+    });
+    all
 }
 
 /// By full service name. The translation has rejected cycles.

@@ -19,19 +19,28 @@ use crate::failure::Result;
 /// The exit code of `stack plan` if the deployment would change something.
 pub const CHANGES_EXIT_CODE: u8 = 2;
 
-pub async fn plan(
+/// Prepares a deployment without changing the cluster.
+pub async fn dry_run(
     client: &Client,
     stack_args: &StackSpecArgs,
     services: &[String],
-    format: &Format,
-) -> Result<ExitCode> {
+) -> Result<PreparedDeployment> {
     let mut plan_tags = Vec::new();
     let prepared = prepare(client, stack_args, services, BuildPurpose::Plan(&mut plan_tags), false).await;
     for name in plan_tags {
         // Ignore errors: the temporary image may not have been built, and `image prune` removes any that remains.
         let _ = client.images().remove(v1::RemoveImageRequest { name, force: false }).await;
     }
-    let prepared = prepared?;
+    prepared
+}
+
+pub async fn plan(
+    client: &Client,
+    stack_args: &StackSpecArgs,
+    services: &[String],
+    format: &Format,
+) -> Result<ExitCode> {
+    let prepared = dry_run(client, stack_args, services).await?;
     crate::deploy::events::print_plan(client, &prepared).await?;
     prepared.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     prepared.traefik_warning.iter().for_each(|warning| eprintln!("{warning}"));
