@@ -86,6 +86,10 @@ impl Agent {
         let hostname: Arc<str> = Arc::from(config.engine.hostname.as_str());
         let health_task =
             node_health::monitor_health(Arc::clone(&executor), queries.clone(), managers.clone());
+        let eviction = crate::cache_eviction::run(Arc::clone(&executor), queries.clone());
+        let health_task = async {
+            tokio::join!(health_task, eviction);
+        };
         let health_task =
             AbortOnDropHandle::new(tokio::spawn(swarm_vital::task("node health monitor", health_task)));
         let tasks =

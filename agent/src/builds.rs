@@ -349,6 +349,22 @@ impl Build {
     }
 
     fn run_step(&self, number: usize, step: &Step, results: &StepResults) -> Result<FinishedStep, StepError> {
+        let shortages = swarm_image::eviction::shortage_count();
+        match self.try_step(number, step, results) {
+            Err(_)
+                if swarm_image::eviction::shortage_count() > shortages && self.check_cancelled().is_ok() =>
+            {
+                self.store.evict_all_caches();
+                let line = "the disk was nearly full; repeating this step without the node's unused caches"
+                    .to_owned();
+                self.send_event(BuildEvent::Output { step: number, line, is_stderr: true })?;
+                self.try_step(number, step, results)
+            }
+            result => result,
+        }
+    }
+
+    fn try_step(&self, number: usize, step: &Step, results: &StepResults) -> Result<FinishedStep, StepError> {
         let base = match &step.base {
             Source::Scratch => String::new(),
             Source::Image(name) => self.images[name].manifest.config_blob.digest.to_string(),

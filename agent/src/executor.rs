@@ -159,6 +159,20 @@ pub trait Executor: Send + Sync + 'static {
 
     /// Removes all of the cluster's resources from this machine after the node has left.
     fn remove_cluster_data(&self) -> BoxFuture<'_, Result<(), String>>;
+
+    /// Returns the directory with the images and the build cache.
+    fn cache_directory(&self) -> Option<&std::path::Path> {
+        None
+    }
+
+    /// Deletes the images and build cache entries that have been unused for this long.
+    fn evict_caches(
+        &self,
+        _min_unused: std::time::Duration,
+        _needed: BTreeSet<ImageRefKey>,
+    ) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
 }
 
 /// A container that runs no command. It is removed when this value is dropped.

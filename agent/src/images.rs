@@ -6,7 +6,7 @@
 //! DIR/images/<hex>.json   one record per ready image; its mtime is the time of last use
 //! ```
 //!
-//! A fetch is not retried here. Verified blobs of a failed fetch are kept, so that the next fetch can resume.
+//! Only a lack of space is retried here. Verified blobs of a failed fetch are kept, so that the next fetch can resume.
 
 mod from_managers;
 mod from_registry;
@@ -30,7 +30,7 @@ use parking_lot::Mutex;
 use swarm_errors::chain;
 use swarm_image::{
     ContentStore, Descriptor, Digest, ImageConfig, ImageLookup, ImageManifest, LayerError, LayerStore,
-    MAX_DOCUMENT_BYTES, Platform, RegistryError, RegistryOptions, StoreError,
+    MAX_DOCUMENT_BYTES, Platform, RegistryError, RegistryOptions, StoreError, eviction,
 };
 use swarm_model::{ImageRef, PullSource};
 use swarm_pki::PeerTls;
@@ -47,6 +47,7 @@ use usage_records::ImageRecords;
 
 /// Up to this size, downloading from a manager is faster than finding peers.
 const MAX_DIRECT_FETCH_BYTES: u64 = 1 << 20;
+const OTHER_PULLS_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(20);
 
 /// The images of one node. Clones share the same store.
 #[derive(Clone)]
@@ -266,7 +267,7 @@ impl Images {
         }
         let (sender, progress) = watch::channel(String::new());
         let (store, requested) = (Arc::clone(&self.shared), image.clone());
-        let future = async move { store.prepare(&requested, &sender).await }.boxed().shared();
+        let future = async move { store.prepare_with_eviction(&requested, &sender).await }.boxed().shared();
         let weak = future.downgrade().expect("it was made just now and has not ended");
         fetches.insert(image.clone(), ActiveFetch { future: weak, progress: progress.clone() });
         (future, progress)
@@ -295,6 +296,29 @@ enum UnpackError {
 }
 
 impl ImageStore {
+    /// No image is evicted during a pull, so a pull that lacks space ends first.
+    async fn prepare_with_eviction(
+        self: Arc<Self>,
+        image: &ImageRef,
+        progress: &watch::Sender<String>,
+    ) -> FetchResult {
+        let shortages = eviction::shortage_count();
+        match Arc::clone(&self).prepare(image, progress).await {
+            Err(_) if eviction::shortage_count() > shortages => {
+                drop(tokio::time::timeout(OTHER_PULLS_TIMEOUT, self.gc_lock.write()).await);
+                let directory = self.layers.directory().to_owned();
+                drop(
+                    tokio::task::spawn_blocking(move || {
+                        eviction::evict(&directory, eviction::Extent::Everything)
+                    })
+                    .await,
+                );
+                self.prepare(image, progress).await
+            }
+            result => result,
+        }
+    }
+
     async fn prepare(self: Arc<Self>, image: &ImageRef, progress: &watch::Sender<String>) -> FetchResult {
         let _gc_guard = self.gc_lock.read().await;
         let digest = image.digest.as_deref().map(str::parse::<Digest>).transpose();

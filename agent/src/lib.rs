@@ -16,6 +16,7 @@
 
 mod agent;
 mod builds;
+mod cache_eviction;
 mod clock;
 mod container;
 mod core_queries;
@@ -67,3 +68,4 @@ pub use state_store::{StateError, StateStore};
 pub use status::AgentStatus;
 pub use swarm_agent_core::{ConnectionStatus, LinkState, Parallelism, fake::OperationDelays};
 pub use tunnel_check::{PathTest, TunnelProber};
+pub use volumes::volume_names;

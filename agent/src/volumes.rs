@@ -105,7 +105,7 @@ impl VolumeSizeCache {
     }
 }
 
-fn volume_names(volumes: &Path) -> io::Result<Vec<String>> {
+pub fn volume_names(volumes: &Path) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in fs::read_dir(volumes)? {
         let entry = entry?;

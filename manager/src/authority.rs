@@ -29,8 +29,6 @@ pub use operators::OperatorGrant;
 
 /// The maximum length of a DNS name.
 const MAX_HOSTNAME_BYTES: usize = 253;
-/// A joining host's own networks must not overlap the next this many per-node subnets of the gateway pool.
-const SPARE_ADDRESS_BLOCKS: u32 = 8;
 
 /// Issues certificates with the root CA, which is read from the replicated state each time so that it is never stale.
 #[derive(Clone)]
@@ -171,33 +169,19 @@ impl ClusterAuthority {
         self.issue_certificate(&request, &cluster, &member, role)
     }
 
-    /// Rejects a host whose networks conflict with the gateway pool. A route that is larger than the pool is no
-    /// conflict, because the cluster's more specific routes take precedence.
     async fn check_gateway_pool(&self, pool: Ipv4Net, candidate: &JoinCandidate) -> Result<(), ApiError> {
-        let conflict = |used: Ipv4Net| {
-            ApiError::FailedPrecondition(format!(
+        let last_index =
+            self.engine.query(ListNodes).await?.iter().map(|it| it.node.index).max().unwrap_or(0);
+        let networks = Vec::from_iter(candidate.host_networks.iter().flat_map(|it| it.parse()));
+        let own =
+            candidate.data_address.parse::<Ipv4Addr>().ok().filter(|it| pool.contains(it)).map(Ipv4Net::from);
+        own.or(Cluster::pool_conflict(pool, last_index, &networks)).map_or(Ok(()), |used| {
+            Err(ApiError::FailedPrecondition(format!(
                 "this host uses {used}, which is inside the cluster's gateway pool {pool} (an \
                  address range reserved for tasks); remove that address or route, or create the \
                  cluster with another --gateway-pool"
-            ))
-        };
-        if let Ok(address) = candidate.data_address.parse::<Ipv4Addr>()
-            && pool.contains(&address)
-        {
-            return Err(conflict(address.into()));
-        }
-        let lowest = candidate
-            .host_networks
-            .iter()
-            .filter_map(|it| it.parse::<Ipv4Net>().ok())
-            .filter(|it| pool.contains(it))
-            .min_by_key(Ipv4Net::network);
-        let Some(lowest) = lowest else { return Ok(()) };
-        let block =
-            (lowest.network().to_bits() - pool.network().to_bits()) >> (32 - Cluster::NODE_BLOCK_PREFIX);
-        let nodes = self.engine.query(ListNodes).await?;
-        let last_allocated = nodes.iter().map(|view| u32::from(view.node.index)).max().unwrap_or(0);
-        if block <= last_allocated + SPARE_ADDRESS_BLOCKS { Err(conflict(lowest)) } else { Ok(()) }
+            )))
+        })
     }
 
     /// Readmits a member whose certificate expired while it was offline. The node must prove possession of that

@@ -68,6 +68,13 @@ async fn perform(operations: Operations, records: Arc<CertificateRecords>, work:
             let query = if *queries_registry { QueryRegistry::Yes } else { QueryRegistry::No };
             resolve_tag(&operations, image, stack, query).await.unwrap_or(WorkResult::Done)
         }
+        Work::PruneImages(images) => {
+            if let Err(error) = operations.images.prune(swarm_model::Principal::Manager, images.clone()).await
+            {
+                warn!(error = chain(&error), "cannot apply the image retention");
+            }
+            WorkResult::Done
+        }
         Work::UpdateDns(update) => crate::certificates::update_addresses(update).await,
         Work::SendAlerts(batch) => {
             crate::alerts::send(batch).await.map_or(WorkResult::Done, WorkResult::AlertsSent)

@@ -159,6 +159,15 @@ pub struct Backup {
     pub(crate) salvaged_state: SalvagedState,
 }
 
+impl Backup {
+    /// Returns the saved gateway pool, and a network of the host that conflicts with it.
+    pub fn pool_conflict(&self, host_networks: &[ipnet::Ipv4Net]) -> Option<[ipnet::Ipv4Net; 2]> {
+        let state = self.salvaged_state.capture();
+        let (pool, last_index) = (state.cluster()?.gateway_pool, state.nodes().map(|it| it.index).max()?);
+        Some([pool, swarm_model::Cluster::pool_conflict(pool, last_index, host_networks)?])
+    }
+}
+
 impl BackupReader {
     pub fn new(unlock_key: Option<UnlockKey>) -> Self {
         Self {

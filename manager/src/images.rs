@@ -13,12 +13,15 @@ mod export;
 mod garbage;
 mod majority;
 pub mod peer_tracker;
+mod platforms;
 mod prune;
+mod pull;
 mod receive_built;
 mod registries;
 mod renew_logins;
 mod replicate;
 mod resolve;
+mod retention;
 mod retry;
 mod scope;
 
@@ -31,11 +34,10 @@ use std::time::Instant;
 use bytes::Bytes;
 use swarm_image::archive::KnownLayers;
 use swarm_image::{
-    ContentStore, Credentials, Descriptor, Digest, ImageManifest, Platform, Progress, Reference, Registry,
-    RegistryConfig, RegistryOptions, StoreError, archive,
+    ContentStore, Digest, Platform, Reference, Registry, RegistryConfig, RegistryOptions, StoreError, archive,
 };
 use swarm_manager_core::api::{ApiError, GetImageUse, PutImage, RemoveImage};
-use swarm_model::{Image, Principal, Timestamp};
+use swarm_model::{Image, Principal};
 use tokio::sync::{Mutex, RwLock, Semaphore};
 
 use crate::engine::Engine;
@@ -46,10 +48,10 @@ pub use export::ImageDetails;
 pub use garbage::collect_on_first_election;
 use peer_tracker::{PeerTracker, TrackedImageKey, TrackerRequest, TrackerResponse};
 pub use prune::TRANSFER_IN_PROGRESS;
+pub use pull::PullRequest;
 pub use receive_built::{PinnedLayers, UnnamedImage};
 pub use registries::{ConfiguredRegistry, RegistryChange};
 pub use resolve::{QueryRegistry, ResolvedImage};
-use retry::TransferRetry;
 use scope::Requester;
 
 /// The maximum number of concurrent loads, saves, pulls and pushes. Each may hold hundreds of open files.
@@ -67,15 +69,6 @@ enum ImportNames {
     Explicit(Vec<Reference>),
 }
 
-#[derive(Debug)]
-pub struct PullRequest {
-    pub name: String,
-    /// E.g. `linux/amd64`. Empty means this manager's platform.
-    pub platform: String,
-    /// Replaces the stored login for this pull.
-    pub login: Option<Credentials>,
-}
-
 /// A cloneable handle to this manager's image store, and the party for which the handle acts.
 #[derive(Clone)]
 pub struct Images(Arc<ImagesInner>, Requester);
@@ -83,6 +76,7 @@ pub struct Images(Arc<ImagesInner>, Requester);
 struct ImagesInner {
     engine: Engine,
     content: ContentStore,
+    directory: std::path::PathBuf,
     /// The registry options from this node's configuration.
     options: RegistryOptions,
     /// The registry client, and the cluster's registry settings that it was created with.
@@ -95,6 +89,7 @@ struct ImagesInner {
     gc_lock: Arc<RwLock<()>>,
     /// The digests of the [`UnnamedImage`]s, which garbage collection must keep.
     unnamed_digests: Mutex<Vec<Weak<Digest>>>,
+    build_parts: Mutex<Vec<platforms::BuildPart>>,
     /// Serializes garbage collections.
     gc_run_lock: Mutex<()>,
     /// Held for reading from a deployment's image lookups until its commit, and for writing while a prune removes a name.
@@ -118,6 +113,7 @@ impl Images {
             Arc::new(ImagesInner {
                 engine,
                 content: ContentStore::open(directory)?,
+                directory: directory.to_owned(),
                 registry: (BTreeMap::new(), Registry::new(registries.clone())).into(),
                 options: registries,
                 transfer_permits: Semaphore::new(MAX_IMAGE_TRANSFERS),
@@ -126,6 +122,7 @@ impl Images {
                 gc_lock: Arc::default(),
                 unnamed_digests: Mutex::default(),
                 gc_run_lock: Mutex::new(()),
+                build_parts: Mutex::default(),
                 deployment_lock: RwLock::default(),
                 reserved_names: Mutex::default(),
                 peer_tracker: parking_lot::Mutex::default(),
@@ -179,20 +176,27 @@ impl Images {
         let limited = self.for_caller(&by);
         for image in import.images.iter_mut().filter(|_| by.scope().is_some()) {
             // An index may list a manifest that the archive lacks, but that the store has for another stack.
-            image.target = image.first_manifest.clone().ok_or(ImageError::Unnamed)?;
+            *image = self.with_own_target(image.clone()).await?;
             for name in &image.names {
                 limited.check_name(name).await?;
             }
         }
-        let named = import.images.iter().filter(|image| !image.names.is_empty());
+        self.publish_all(by, &import.images).await
+    }
+
+    /// Names images of this manager's store, once a majority of the managers have them. The caller must hold `gc_lock`.
+    async fn publish_all(
+        &self,
+        by: Principal,
+        images: &[archive::ImportedImage],
+    ) -> Result<Vec<Arc<Image>>, ImageError> {
+        let named = images.iter().filter(|image| !image.names.is_empty());
         let roots: BTreeSet<Digest> = named.map(|image| image.target.digest).collect();
         self.copy_to_majority(roots.clone()).await?;
         let mut loaded = Vec::new();
-        for image in &import.images {
-            let platform = image.platforms.first().ok_or(ImageError::Unnamed)?;
-            let total = image.blobs.iter().map(|blob| blob.size).sum();
+        for image in images {
             for name in &image.names {
-                loaded.push(self.name_image(by.clone(), name, &image.target, total, platform).await?);
+                loaded.push(self.store_name(by.clone(), platforms::describe(name, image)?).await?);
             }
         }
         // Copies again, because another manager may have garbage collected the blobs before the image was named.
@@ -213,66 +217,6 @@ impl Images {
         import.map_err(|_| ImageError::Interrupted)?.map_err(ImageError::Import)
     }
 
-    /// Pulls an image from its registry.
-    pub async fn pull(
-        &self,
-        by: Principal,
-        request: PullRequest,
-        progress: impl Fn(Progress) + Send + Sync,
-    ) -> Result<Arc<Image>, ImageError> {
-        let pulled = self.for_caller(&by).pull_and_name(by, request, progress).await;
-        self.collect_garbage();
-        pulled
-    }
-
-    async fn pull_and_name(
-        &self,
-        by: Principal,
-        PullRequest { name, platform, login }: PullRequest,
-        progress: impl Fn(Progress) + Send + Sync,
-    ) -> Result<Arc<Image>, ImageError> {
-        let (reference, platform) = (parse_reference(&name)?, parse_platform(&platform)?);
-        if let Some(scope) = self.scope_without_login(&reference) {
-            return Err(ApiError::Denied(format!(
-                "cannot store {name} for the whole cluster within your scope ({scope}): services and builds use public \
-                 images without a pull; for a private image, ask an admin to add {} to the images of your scope",
-                reference.name()
-            ))
-            .into());
-        }
-        self.check_name(&reference).await?;
-        let _permit = self.0.transfer_permits.try_acquire().map_err(|_| ImageError::Busy)?;
-        let _gc_guard = self.0.gc_lock.read().await;
-        let manifest = self.download(&reference, &platform, login, progress).await?;
-        self.publish(by, &reference.without_digest().unwrap_or(reference), &manifest, &platform).await
-    }
-
-    /// Copies an image from its registry to this manager. The caller must protect the content from garbage collection.
-    async fn download(
-        &self,
-        reference: &Reference,
-        platform: &Platform,
-        login: Option<Credentials>,
-        progress: impl Fn(Progress) + Send + Sync,
-    ) -> Result<ImageManifest, ImageError> {
-        let (registry, mut retry) =
-            (self.registry_client_as(reference, login).await?, TransferRetry::default());
-        loop {
-            let on_progress = |step| {
-                retry.record_progress();
-                progress(step);
-            };
-            let pulled = registry.pull(reference, platform, &self.0.content, on_progress).await;
-            match pulled {
-                Ok(manifest) => return Ok(manifest),
-                Err(error) => match retry.next_delay(&error) {
-                    Some(delay) => tokio::time::sleep(delay).await,
-                    None => return Err(ImageError::from_registry(reference, error)),
-                },
-            }
-        }
-    }
-
     /// Removes a name, or all names of an image ID, and then the unreferenced content. `force` is required if services
     /// use the image or if the ID has several names.
     pub async fn remove(&self, by: Principal, name: &str, force: bool) -> Result<(), ImageError> {
@@ -289,28 +233,6 @@ impl Images {
         }
         self.collect_garbage();
         Ok(())
-    }
-
-    async fn name_image(
-        &self,
-        by: Principal,
-        name: &Reference,
-        target: &Descriptor,
-        total_bytes: u64,
-        platform: &Platform,
-    ) -> Result<Arc<Image>, ImageError> {
-        let image = Image {
-            name: name.to_string(),
-            version: 0,
-            created_at: Timestamp::ZERO,
-            digest: target.digest.to_string(),
-            manifest_bytes: target.size,
-            total_bytes,
-            platform: model_platform(platform),
-            stack: None,
-            is_private: false,
-        };
-        self.store_name(by, image).await
     }
 
     /// Writes a name. An image has its placeholder name ([`Image::untagged_name`]) only while it has no other name.
@@ -398,11 +320,6 @@ fn parse_platform(text: &str) -> Result<Platform, ImageError> {
         return Ok(Platform::current());
     }
     text.parse::<Platform>().map_err(|error| ImageError::InvalidOption(error.to_string()))
-}
-
-fn platform_of(manifest: &ImageManifest, requested: &Platform) -> Platform {
-    let stated = &manifest.config.platform;
-    if stated.os.is_empty() { requested.clone() } else { stated.clone() }
 }
 
 fn model_platform(platform: &Platform) -> swarm_model::Platform {

@@ -74,6 +74,10 @@ fn run_parser(action: &str) -> io::Result<()> {
     let program = program.ok_or_else(|| io::Error::other("apparmor_parser not found"))?;
     // The profile is smaller than a pipe's buffer, so this does not block.
     let (input, mut source) = io::pipe()?;
+    // Otherwise the host's `parser.conf` decides whether the socket rules apply. Parsers before 3.0 lack the file and the syntax.
+    if Path::new("/etc/apparmor.d/abi/3.0").exists() {
+        source.write_all(b"abi <abi/3.0>,\n")?;
+    }
     source.write_all(PROFILE_SOURCE.as_bytes())?;
     drop(source);
     let mut parser = Command::new(program)

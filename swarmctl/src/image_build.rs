@@ -4,6 +4,7 @@ pub mod context;
 pub mod dry_run;
 pub mod file_watch;
 mod git;
+mod platforms;
 mod prefetch;
 pub mod progress;
 mod ssh;
@@ -14,6 +15,7 @@ use std::io::BufWriter;
 use std::path::PathBuf;
 use std::pin::pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -93,26 +95,44 @@ pub async fn build(
     is_for_deployment: bool,
     display: &mut BuildDisplay,
 ) -> Result<v1::BuiltImage> {
-    let (finished, layers) = watch::channel(v1::ImageRef::default());
-    let mut prefetching = pin!(prefetch::fetch(client, args.deploy.clone(), layers));
-    let agents = ssh::SshAgents::open(&args.ssh).await?;
-    let service = args.deploy.clone().filter(|_| args.tags.is_empty());
-    let wants_newest = args.pull;
-    let (mut request, source) = prepare_request(args)?;
+    let (mut request, source) = prepare_request(args.clone())?;
     request.is_for_deployment = is_for_deployment;
-    if wants_newest {
+    if args.pull {
         warn_stored_bases(client, dry_run::base_images(&request)).await;
     }
-    if let Some(service) = service {
+    let mut users = args.users.clone();
+    if let Some(service) = args.deploy.clone() {
         let spec = client.services().get(v1::GetServiceRequest { service }).await?.into_inner().spec;
-        request.names.push(default_image_name(&spec.unwrap_or_default(), &dry_run::base_images(&request)));
+        if args.tags.is_empty() {
+            request
+                .names
+                .push(default_image_name(&spec.clone().unwrap_or_default(), &dry_run::base_images(&request)));
+        }
+        users.extend(spec);
     }
-    let text = source.dockerfile.clone();
-    for name in swarm_build::unused_build_args(&text, request.arguments.keys()) {
+
+    for name in swarm_build::unused_build_args(&source.dockerfile, request.arguments.keys()) {
         display.print_notice(&format!(
             "warning: --build-arg {name} is unused: the Dockerfile has no ARG {name}"
         ));
     }
+    let source = Arc::new(source);
+    let build_one = async |request, display: &mut BuildDisplay| {
+        build_on_node(client, &args, request, Arc::clone(&source), display).await
+    };
+    platforms::build_each(client, request, users, display, build_one).await
+}
+
+async fn build_on_node(
+    client: &Client,
+    args: &BuildArgs,
+    request: v1::BuildImage,
+    source: Arc<BuildContext>,
+    display: &mut BuildDisplay,
+) -> Result<v1::BuiltImage> {
+    let (finished, layers) = watch::channel(v1::ImageRef::default());
+    let mut prefetching = pin!(prefetch::fetch(client, args.deploy.clone(), layers));
+    let (agents, text) = (ssh::SshAgents::open(&args.ssh).await?, source.dockerfile.clone());
     let begin = v1::BeginTaskStream { task: String::new(), what: Some(What::Build(request)) };
     let (outbound, queue) = new_request_stream(begin).await;
     let mut inbound = client.task_streams().build(queue).await?.into_inner();
@@ -277,7 +297,7 @@ fn read_secrets(secrets: Vec<BuildSecret>) -> Result<BTreeMap<String, Bytes>> {
 ///
 /// Returns only on failure, because dropping `outbound` would cancel the build.
 async fn send_context(
-    source: BuildContext,
+    source: Arc<BuildContext>,
     cached: oneshot::Receiver<HashSet<FileFingerprint>>,
     outbound: TaskSender,
     window: Window,

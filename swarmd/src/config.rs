@@ -36,6 +36,8 @@ struct FileConfig {
     #[serde(default)]
     container_cloud_metadata: bool,
     #[serde(default)]
+    guard_public_addresses: bool,
+    #[serde(default)]
     store_route_keys: bool,
     #[serde(default)]
     node_generic_resources: Vec<String>,
@@ -63,6 +65,8 @@ pub struct Config {
     pub container_host_ports: Vec<HostPort>,
     /// Whether containers may reach the cloud metadata service, and thereby obtain this host's cloud credentials.
     pub container_cloud_metadata: bool,
+    /// Whether tasks are also kept from host programs at the public addresses of other nodes.
+    pub guard_public_addresses: bool,
     /// Whether the private keys and password hashes of routes are saved on this node's disk.
     pub store_route_keys: bool,
     pub generic_resources: BTreeMap<String, GenericSupply>,
@@ -116,6 +120,7 @@ impl Config {
                 .map(|text| parse_host_port(text))
                 .collect::<anyhow::Result<_>>()?,
             container_cloud_metadata: file.container_cloud_metadata,
+            guard_public_addresses: file.guard_public_addresses,
             store_route_keys: file.store_route_keys,
             generic_resources: generic_resources(&file.node_generic_resources, &args.node_generic_resources)?,
             cdi_spec_dirs: match args.cdi_spec_dirs.as_slice() {

@@ -15,6 +15,7 @@ const CONFIGURATION: &[&str] = &[
     r#"container-host-ports = ["5432", "53/tcp", "8125/udp"]"#,
     r#"data-dir = "/var/lib/swarm""#,
     r#"docker-engine = "/a""#,
+    "guard-public-addresses = true",
     r#"hostname = "node-1""#,
     r#"insecure-registries = ["registry:5000"]"#,
     r#"labels = { disk = "ssd" }"#,

@@ -198,6 +198,8 @@ impl AgentCore {
                 self.on_settings_applied(task, version, result)
             }
             Event::ExecChanged { task, pid, is_running } => self.on_exec_changed(now, task, pid, is_running),
+            Event::PathsResolved { task, paths } => self.on_paths_resolved(task, paths),
+            Event::Frozen { task, limit } => self.probes.freeze(task, now, limit),
             Event::PauseChanged { task, pid, is_paused } => self.on_pause_changed(now, task, pid, is_paused),
             Event::SlowLink => self.on_slow_link(now, effects),
             Event::SavedTablesLoaded(tables) => self.use_saved_tables(now, tables.0, tables.1),
@@ -425,13 +427,16 @@ impl AgentCore {
         let (open, ended): (Vec<&TaskEntry>, Vec<&TaskEntry>) =
             self.tasks.values().partition(|entry| entry.phase != TaskPhase::Ended);
         let served: BTreeSet<_> = open.iter().map(|entry| slot(entry)).collect();
-        let may_return = |entry: &TaskEntry| entry.assignment.keeps_data || entry.assignment.can_sleep;
+        // Only the leader knows which services are idle.
+        let is_offline = self.dialer.active_session().is_none();
+        let may_return =
+            |entry: &TaskEntry| is_offline || entry.assignment.keeps_data || entry.assignment.can_sleep;
         let awaited = ended.into_iter().filter(|it| may_return(it) && !served.contains(&slot(it)));
         open.iter()
             .copied()
             .chain(awaited)
             .map(|entry| ImageRefKey::from(&entry.assignment.spec.container.image))
-            .chain(self.volumes.standby_images.iter().map(ImageRefKey::from))
+            .chain(self.volumes.standby_images.iter().chain(&self.volumes.idle_images).map(ImageRefKey::from))
             .collect()
     }
 

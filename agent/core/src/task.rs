@@ -110,6 +110,8 @@ pub(crate) struct TaskEntry {
     pub phase: TaskPhase,
     /// The number of preparations that failed with a transient error.
     pub prepare_failures: u32,
+    /// The host paths that the task writes to, without symbolic links.
+    pub real_paths: Vec<std::path::PathBuf>,
     /// When the stop signal was sent, which starts the grace period.
     pub stopping_since: Option<Timestamp>,
     /// The state of the post-start hook and the health check. `None` if the task has neither.
@@ -137,6 +139,16 @@ pub(crate) struct TaskEntry {
 }
 
 impl TaskEntry {
+    /// Whether both tasks write to the same volume or host directory.
+    pub fn shares_data(&self, other: &Self) -> bool {
+        self.written_sources()
+            .any(|ours| other.written_sources().any(|it| it.starts_with(ours) || ours.starts_with(it)))
+    }
+
+    fn written_sources(&self) -> impl Iterator<Item = &std::path::Path> {
+        self.assignment.written_sources().chain(self.real_paths.iter().map(|it| &**it))
+    }
+
     pub fn new(assignment: Arc<Assignment>, now: Timestamp) -> Self {
         Self::from_record(
             &TaskRecord::new(assignment),
@@ -151,6 +163,7 @@ impl TaskEntry {
             status: TaskStatus { restarts: record.restarts.status(), ..status },
             phase,
             prepare_failures: 0,
+            real_paths: Vec::new(),
             stopping_since: record.stopping_since,
             readiness: record.readiness.clone(),
             ports: PortWatch::default(),

@@ -29,6 +29,8 @@ pub struct NodeNetworkConfig {
     pub ports_open_to_tasks: BTreeSet<(Protocol, u16)>,
     /// Whether tasks may access the cloud's metadata service, which exposes the machine's credentials.
     pub allow_metadata: bool,
+    /// Whether tasks are also kept from host programs at the public addresses of other nodes.
+    pub guards_public_addresses: bool,
     /// Whether the nftables tables outlive their owning socket, if the kernel supports that (Linux 6.9).
     pub persistent_tables: bool,
     /// Use the nftables egress hook if the kernel has it. On by default, unless `SWARM_NO_EGRESS_HOOK` is set.
@@ -56,6 +58,7 @@ impl NodeNetworkConfig {
             spare_namespaces: Self::DEFAULT_SPARE_NAMESPACES,
             ports_open_to_tasks: Self::DEFAULT_OPEN_PORTS.into(),
             allow_metadata: false,
+            guards_public_addresses: false,
             persistent_tables: true,
             use_egress_hook: std::env::var_os("SWARM_NO_EGRESS_HOOK").is_none(),
         }

@@ -204,14 +204,12 @@ impl Build {
             if let Some(shortage) = self.store.disk_shortage()? {
                 // Kill the command first, or it would keep writing while space is freed.
                 container.kill().map_err(|error| chain(&error))?;
-                return Err(StepError::from(match self.store.ensure_free_space() {
-                    Ok(()) => {
-                        format!("{shortage}; the build cache was pruned to free space: retry the build")
-                    }
-                    Err(_) => shortage,
-                }));
+                self.store.ensure_free_space()?;
+                return Err(shortage.into());
             }
         }
+        // The command may have filled the disk between two checks.
+        self.store.ensure_free_space()?;
         stop.disarm();
         Ok(())
     }

@@ -15,7 +15,7 @@ use std::time::{Duration, SystemTime};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use swarm_build::CacheSharing;
-use swarm_image::{Digest, DiskSpace, PackedLayer, pack_layer};
+use swarm_image::{Digest, DiskSpace, PackedLayer, eviction, pack_layer};
 use swarm_remove::remove_tree;
 use swarm_runtime::stored_bytes;
 
@@ -275,36 +275,27 @@ impl StepCache {
         Ok(DiskSpace::for_path(&self.directory)?.shortage_message())
     }
 
-    /// Prunes the cache while the disk is nearly full. Fails if that does not free enough space.
     pub fn ensure_free_space(&self) -> io::Result<()> {
-        while self.disk_shortage()?.is_some() {
-            if !self.prune()?
-                && let Some(shortage) = self.disk_shortage()?
-            {
-                return Err(io::Error::new(io::ErrorKind::StorageFull, shortage));
-            }
-        }
-        Ok(())
+        eviction::ensure_free_space(&self.directory)
     }
 
-    /// Evicts entries down to the size limit, or to half the current size if the disk is nearly full, and deletes
-    /// orphan layers. Returns whether anything was deleted. Measuring and deleting files holds no lock that builds
-    /// need.
-    pub fn prune(&self) -> io::Result<bool> {
+    pub fn evict_all_caches(&self) {
+        eviction::evict(&self.directory, eviction::Extent::Everything);
+    }
+
+    /// Evicts entries down to the size limit, and deletes orphan layers. Measuring and deleting files holds no lock that
+    /// builds need.
+    pub fn prune(&self) -> io::Result<()> {
         let _guard = self.prune_lock.lock();
         let mut entries = self.entries()?;
         entries.sort_unstable_by_key(|entry| entry.last_used);
         let mut bytes: u64 = entries.iter().map(|entry| entry.bytes).sum();
-        let is_short = self.disk_shortage()?.is_some();
-        let limit = if is_short { self.limit_bytes.min(bytes / 2) } else { self.limit_bytes };
         for entry in entries {
-            if bytes > limit && self.evict(&entry)? {
+            if bytes > self.limit_bytes && self.evict(&entry)? {
                 bytes -= entry.bytes;
             }
         }
-        let orphans = self.orphaned_layers()?;
-        orphans.iter().try_for_each(|path| remove_path(path))?;
-        Ok(!orphans.is_empty())
+        self.orphaned_layers()?.iter().try_for_each(|path| remove_path(path))
     }
 
     /// Deletes the entries that have been unused for `min_unused`, oldest first, until `kept_bytes` are left. Returns the
@@ -487,12 +478,13 @@ mod tests {
         let held = (add(&store, "held", 1), cache(&store, "held", 2));
         let (old, old_cache) = (add(&store, "old", 3).files(), cache(&store, "old", 4).path.clone());
         let new = add(&store, "new", 5).files();
-        assert!(store.prune().unwrap());
+        store.prune().unwrap();
         let are_there = [&held.0.files(), &held.1.path, &old, &old_cache, &new].map(|path| path.exists());
         assert_eq!(are_there, [true, true, false, false, true]);
         assert!(store.find("old").is_none() && store.find("new").is_some());
         assert_eq!(list_directory(&directory.path().join("layers")).unwrap().len(), 2);
-        assert!(!store.prune().unwrap());
+        store.prune().unwrap();
+        assert_eq!([&held.0.files(), &held.1.path, &new].map(|path| path.exists()), [true; 3]);
     }
 }
 

@@ -248,6 +248,7 @@ impl Executor for LocalExecutor {
             Operation::Unpause(task) => live_changes::unpause(node, task),
             Operation::Adopt(assignment) => {
                 containers.add_to_log_history(&assignment);
+                prepare::adopt(node, Arc::clone(&assignment));
                 data_path::adopt_stray_network(data_path, assignment)
             }
             Operation::Prepare(assignment) => prepare::prepare(containers, assignment),
@@ -403,6 +404,14 @@ impl Executor for LocalExecutor {
         let pruned = self.node.task_tracker.spawn(prune::prune(node, builds, meter, request, needed));
         let interrupted = |_| PrunedNode { errors: vec!["interrupted".to_owned()], ..PrunedNode::default() };
         pruned.map(move |result| result.unwrap_or_else(interrupted)).boxed()
+    }
+
+    fn cache_directory(&self) -> Option<&std::path::Path> {
+        Some(&self.node.config.directory)
+    }
+
+    fn evict_caches(&self, min_unused: Duration, needed: BTreeSet<ImageRefKey>) -> BoxFuture<'_, ()> {
+        prune::evict(&self.node, Arc::clone(&self.builds), min_unused, needed).boxed()
     }
 
     fn examine_networks(&self, request: ExamineNetworks) -> BoxFuture<'static, NodeNetworks> {

@@ -221,6 +221,7 @@ fn convert_request(params: wire::BuildImage, files: &Path) -> Result<BuildReques
         tells_finished_layers: _,
         ssh_agents: _,
         is_for_deployment: _,
+        is_part: _,
         without_network,
         extra_hosts,
         shm_bytes,

@@ -140,7 +140,13 @@ pub(super) fn read_xattrs(file: impl AsFd) -> io::Result<Attributes> {
 }
 
 pub(super) fn set_xattrs(file: impl AsFd, attributes: &Attributes) -> io::Result<()> {
-    for (name, value) in attributes {
+    // Linux has no place for the attributes of other systems, such as macOS's `com.apple.provenance`.
+    let is_of_linux = |name: &[u8]| {
+        ["user.", "trusted.", "security.", "system.", "btrfs."]
+            .iter()
+            .any(|it| name.starts_with(it.as_bytes()))
+    };
+    for (name, value) in attributes.iter().filter(|it| is_of_linux(it.0.as_slice())) {
         fsetxattr(&file, &**name, value, XattrFlags::empty()).map_err(|error| {
             io::Error::other(format!(
                 "cannot set extended attribute {}: {error}",
@@ -149,4 +155,16 @@ pub(super) fn set_xattrs(file: impl AsFd, attributes: &Attributes) -> io::Result
         })?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_attributes_of_macos_are_skipped() {
+        let (file, pair) = (tempfile::tempfile().unwrap(), |name: &str| (name.as_bytes().to_vec(), vec![1]));
+        set_xattrs(&file, &["com.apple.provenance", "user.own"].map(pair).into()).unwrap();
+        assert_eq!(read_xattrs(&file).unwrap(), Attributes::from([pair("user.own")]));
+    }
 }

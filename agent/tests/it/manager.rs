@@ -295,6 +295,8 @@ impl Images for Service {
         prune(wire::PruneImagesRequest) -> wire::PruneImagesResponse;
         collect_garbage(wire::CollectImageGarbageRequest) -> wire::CollectImageGarbageResponse;
         inspect(wire::InspectImageRequest) -> wire::InspectImageResponse;
+        plan_build(wire::PlanBuildRequest) -> wire::BuildPlan;
+        combine(wire::CombineImagesRequest) -> wire::LoadImageResponse;
         tag(wire::TagImageRequest) -> wire::Image;
         resolve(wire::ResolveImageRequest) -> wire::ResolveImageResponse;
         get_defaults(wire::GetImageDefaultsRequest) -> wire::ImageDefaults;

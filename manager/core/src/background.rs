@@ -1,4 +1,4 @@
-//! Schedules the leader's background work: backups, restores, adoptions, certificates, DNS records, alerts, followed tags and timeouts.
+//! Schedules the leader's background work: backups, restores, adoptions, certificates, DNS records, alerts, image tags and timeouts.
 //!
 //! The core decides what starts, what is cancelled and when it is retried. The shell performs each [`Work`] and returns
 //! its result. The shell cancels all work when the leadership changes, and the next leader continues from the store.
@@ -8,6 +8,7 @@ pub mod alerts;
 mod backups;
 mod certificates;
 mod dns_records;
+mod image_retention;
 mod restores;
 mod tags;
 mod timeouts;
@@ -65,6 +66,8 @@ pub enum Work {
         stack: String,
         request: u64,
     },
+    /// Removes these tags if they still have these digests, and then their content.
+    PruneImages(BTreeMap<String, String>),
     SendAlerts(alerts::AlertBatch),
     UpdateDns(DnsUpdate),
     /// Performs the next step. After the last, it assigns lost volumes to their new node, or resumes held schedules.
@@ -152,6 +155,7 @@ pub(crate) struct BackgroundWork {
     backups: backups::Backups,
     certificates: certificates::Certificates,
     dns_records: dns_records::DnsRecords,
+    image_retention: image_retention::ImageRetention,
     restores: restores::Restores,
     tags: tags::Tags,
     timeouts: timeouts::Timeouts,
@@ -193,6 +197,7 @@ impl BackgroundWork {
             self.backups.schedule(&mut self.queue, view, now);
             self.certificates.schedule(&mut self.queue, view.store, now);
             self.dns_records.schedule(&mut self.queue, view.observed, view.store, now);
+            self.image_retention.schedule(&mut self.queue, view.store, now);
             self.restores.schedule(&mut self.queue, view, now);
             self.tags.schedule(&mut self.queue, view.store, now);
             self.queue.commands.extend(self.timeouts.expire(view.store, now));

@@ -242,6 +242,7 @@ impl OverviewCache {
         of_nodes
             .chain(self.node_loss.notice.clone())
             .chain(routes::error_notices(view, now))
+            .chain(routes::plaintext_notice(view, now))
             .chain(recovery::recovery_notices(view))
             .chain(adoptions::notices(view, now))
             .chain(identity::token_notices(view, now))

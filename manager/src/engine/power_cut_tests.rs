@@ -111,6 +111,7 @@ fn image(number: usize) -> Image {
         total_bytes: 1,
         platform: Platform { os: "linux".to_owned(), arch: "amd64".to_owned() },
         stack: None,
+        other_platforms: Vec::new(),
         is_private: false,
     }
 }

@@ -10,9 +10,7 @@ use swarm_manager_core::api::ApiError;
 use swarm_model::{Image, ImageRef, Principal, PullSource};
 use swarm_proto::v1;
 
-use super::{
-    ImageError, Images, QueryRegistry, parse_new_name, parse_platform, parse_reference, platform_of,
-};
+use super::{ImageError, Images, QueryRegistry, parse_new_name, parse_platform, parse_reference};
 
 type JsonObject = Map<String, Value>;
 
@@ -56,7 +54,7 @@ impl Images {
         };
         let stored = tokio::task::spawn_blocking(store).await.map_err(|_| ImageError::Interrupted)?;
         let manifest = stored.map_err(ImageError::Import)?;
-        self.publish(by, &name, &manifest, &platform).await
+        Ok(self.publish_all(by, &[super::platforms::imported(&name, &manifest, &platform)]).await?.remove(0))
     }
 
     /// Returns the layers and the configuration of a base image, whose content is then on this manager.
@@ -108,24 +106,6 @@ impl Images {
             .into());
         }
         Ok(found)
-    }
-
-    /// Names an image of this manager's store, once a majority of the managers have it.
-    pub(super) async fn publish(
-        &self,
-        by: Principal,
-        name: &swarm_image::Reference,
-        manifest: &ImageManifest,
-        platform: &Platform,
-    ) -> Result<Arc<Image>, ImageError> {
-        let roots = BTreeSet::from([manifest.root_descriptor().digest]);
-        self.copy_to_majority(roots.clone()).await?;
-        let total = manifest.blobs().map(|blob| blob.size).sum();
-        let image = self
-            .name_image(by, name, manifest.root_descriptor(), total, &platform_of(manifest, platform))
-            .await?;
-        // Copies again, because another manager may have garbage collected the blobs before the image was named.
-        self.copy_to_majority(roots).await.map(|()| image)
     }
 }
 

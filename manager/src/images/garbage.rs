@@ -46,6 +46,7 @@ impl Images {
         let Ok(gc_guard) = Arc::clone(&self.0.gc_lock).try_write_owned() else { return Ok(false) };
         let mut roots = self.gc_roots().await?;
         roots.extend(self.unnamed_digests().await);
+        roots.extend(self.part_digests().await);
         let content = self.0.content.clone();
         let removed = tokio::task::spawn_blocking(move || {
             // The thread holds the lock, because it keeps deleting if the caller disconnects.

@@ -192,7 +192,7 @@ impl Images {
         Ok((current, earlier))
     }
 
-    async fn with_content<T: Send + 'static>(
+    pub(super) async fn with_content<T: Send + 'static>(
         &self,
         read: impl FnOnce(&ContentStore) -> T + Send + 'static,
     ) -> Result<T, ImageError> {

@@ -6,7 +6,7 @@ use std::io::Read;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use swarm_image::archive::KnownLayers;
+use swarm_image::archive::{ImportedImage, KnownLayers};
 use swarm_image::{Digest, Platform, Reference};
 use swarm_manager_core::api::ListImages;
 use swarm_model::{Image, Principal};
@@ -36,12 +36,19 @@ impl Images {
         pinned: Option<PinnedLayers>,
     ) -> Result<UnnamedImage, ImageError> {
         let _gc_guard = self.0.gc_lock.read().await;
+        Ok(self.keep_unnamed(self.read_only_image(source, pinned).await?.target.digest).await)
+    }
+
+    pub(super) async fn read_only_image(
+        &self,
+        source: impl Read + Send + 'static,
+        pinned: Option<PinnedLayers>,
+    ) -> Result<ImportedImage, ImageError> {
         let import =
             self.read_archive(source, pinned.map(|pinned| pinned.layers).unwrap_or_default()).await?;
-        let [only] = import.images.as_slice() else {
-            return Err(ImageError::NotSingleImage { images: import.images.len() });
-        };
-        Ok(self.keep_unnamed(only.target.digest).await)
+        let [only] = <[_; 1]>::try_from(import.images)
+            .map_err(|all| ImageError::NotSingleImage { images: all.len() })?;
+        Ok(only)
     }
 
     /// Protects an image from this manager's garbage collection until the result is dropped.

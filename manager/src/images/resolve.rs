@@ -196,7 +196,7 @@ fn resolved_from_store(reference: &Reference, image: &Image) -> ResolvedImage {
     let (name, digest) = (stored_name(reference), Some(image.digest.clone()));
     ResolvedImage {
         image: ImageRef { name, digest, source: PullSource::Cluster },
-        platforms: vec![image.platform.clone()],
+        platforms: image.platforms(),
     }
 }
 
@@ -209,7 +209,7 @@ pub(super) fn stored_name(reference: &Reference) -> String {
 const UNKNOWN_PLATFORM: &str = "unknown";
 
 /// Returns the distinct runnable platforms. The scheduler treats variants of an architecture as one platform.
-fn distinct_platforms(platforms: &[Platform]) -> Vec<swarm_model::Platform> {
+pub(super) fn distinct_platforms(platforms: &[Platform]) -> Vec<swarm_model::Platform> {
     let real = platforms.iter().filter(|platform| platform.os != UNKNOWN_PLATFORM);
     let mut distinct: Vec<_> = real.map(model_platform).collect();
     distinct.sort();

@@ -1,7 +1,7 @@
 //! Chooses the node that builds an image, and requests a build stream from its agent.
 
 use swarm_image::{Digest, Reference};
-use swarm_manager_core::api::{ApiError, ListNodes, ListOutdatedBuilders, NodeView};
+use swarm_manager_core::api::{ApiError, ListImages, ListNodes, ListOutdatedBuilders, NodeView};
 use swarm_model::{
     Availability, ManagerMessage, NodeState, OperatorRole, Platform, Principal, TaskStreamCall,
 };
@@ -49,7 +49,17 @@ impl Operations {
             let outdated = self.query(&Principal::Manager, ListOutdatedBuilders).await?;
             nodes.retain(|view| !outdated.contains(&view.node.id.to_string()));
         }
-        let builder = choose_builder(&nodes, name, &platform).map_err(ApiError::FailedPrecondition)?;
+        // A client that names no platform gets that of the image's last version, whatever node has joined since.
+        let versions = self.query(&by, ListImages).await?;
+        let versions = versions.iter().filter(|it| {
+            platform.is_empty() && it.name.parse::<Reference>().is_ok_and(|it| it.name() == name.name())
+        });
+        let usual = versions
+            .max_by_key(|it| it.version)
+            .and_then(|it| choose_builder(&nodes, name, &it.platform.to_string()).ok());
+        let builder = usual
+            .map_or_else(|| choose_builder(&nodes, name, &platform), Ok)
+            .map_err(ApiError::FailedPrecondition)?;
         let call = ManagerMessage::OpenTaskStream(TaskStreamCall {
             stream_id,
             task: None,
@@ -83,14 +93,16 @@ fn choose_builder<'a>(
     if ready.is_empty() {
         return Err("no node is ready and active to build the image; see swarmctl node ls".to_owned());
     }
-    let fits =
-        |view: &&&NodeView| platform.is_empty() || matches_platform(&view.node.engine.platform, platform);
+    let fits = |view: &&&NodeView| {
+        platform.is_empty()
+            || Platform::parse(platform).is_some_and(|it| view.node.engine.platform.is_among(&[it]))
+    };
     let rank = |view: &&NodeView| {
         (view.node.is_manager(), Digest::of(format!("{} {}", name.name(), view.node.id).as_bytes()))
     };
     ready.iter().filter(fits).copied().min_by_key(rank).ok_or_else(|| {
         let mut available: Vec<String> =
-            ready.iter().map(|view| platform_name(&view.node.engine.platform)).collect();
+            ready.iter().map(|view| view.node.engine.platform.to_string()).collect();
         available.sort();
         available.dedup();
         format!(
@@ -99,17 +111,6 @@ fn choose_builder<'a>(
             available.join(", ")
         )
     })
-}
-
-fn platform_name(platform: &Platform) -> String {
-    format!("{}/{}", platform.os, Platform::canonical_arch(&platform.arch))
-}
-
-/// Whether `platform` matches the request. Like the scheduler, this ignores variants of an architecture.
-fn matches_platform(platform: &Platform, requested: &str) -> bool {
-    let mut parts = requested.splitn(3, '/');
-    let (os, arch) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
-    platform.os == os && Platform::canonical_arch(&platform.arch) == Platform::canonical_arch(arch)
 }
 
 #[cfg(test)]

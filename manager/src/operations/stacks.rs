@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use swarm_manager_core::api::{ApiError, DeployStack, DeploymentView, GetStack};
-use swarm_model::{ImageRef, Principal, Service, ServiceSpec};
+use swarm_model::{ImageRef, Principal, Service, ServiceSpec, SystemFields};
 
 use super::services::{image_warning, is_pinned, resolve_spec, spec_warnings};
 use super::{OperationError, Operations};
@@ -143,6 +143,12 @@ impl Operations {
         });
         spec.task.container.image = image;
         spec.task.placement.platforms = platforms;
+        // The stored list may be narrowed to the former `platform`.
+        if current.labels.requested_platform().is_some_and(|it| Some(it) != spec.labels.requested_platform())
+            && let Ok(resolved) = resolve_spec(images, spec.clone(), requested).await
+        {
+            spec.task.placement.platforms = resolved.task.placement.platforms;
+        }
         Ok(spec)
     }
 }

@@ -11,7 +11,8 @@ use swarm_manager_core::api::{
 };
 use swarm_model::{
     Availability, BackupCommand, Constraint, HostSource, ManagerMessage, NodeId, NodeState, OperatorRole,
-    Principal, Stack, TaskId, TaskState, TaskStreamCall, Verb, VolumeHold, VolumeScope,
+    Principal, ServiceSpec, Stack, SystemFields, TaskId, TaskState, TaskStreamCall, Verb, VolumeHold,
+    VolumeScope,
 };
 use tokio::time::{Instant, sleep};
 
@@ -41,6 +42,8 @@ pub struct VolumeStreamRequest {
     pub pre_backup_command: Option<BackupCommand>,
     /// The constraints for choosing a node if the volume has no data yet.
     pub constraints: Vec<Constraint>,
+    /// The services that such a node should be able to run.
+    pub users: Vec<ServiceSpec>,
     /// The ID that pairs the agent's stream with the operator's waiting call.
     pub stream_id: String,
     /// The `host:port` of the manager that the operator is connected to, where the agent opens its stream.
@@ -55,7 +58,7 @@ impl Operations {
         call: VolumeStreamRequest,
     ) -> Result<String, OperationError> {
         let VolumeStreamRequest { volume, node, access, is_staged_restore, target, .. } = call;
-        let VolumeStreamRequest { replacement, hold, backups, pre_backup_command, constraints, .. } = call;
+        let VolumeStreamRequest { replacement, hold, backups, pre_backup_command, .. } = call;
         // The permissions table also lets read-only operators make this call, so the role is checked here.
         if by.actor_lacking_role(OperatorRole::Deployer).is_some() {
             let text = "access to volume data requires the deployer or admin role";
@@ -73,7 +76,8 @@ impl Operations {
         if let Some(backups) = backups {
             self.check_backups(&by, backups).await?;
         }
-        let NodeView { node, .. } = self.node_of_volume(&by, &volume, &node, access, &constraints).await?;
+        let node =
+            self.node_of_volume(&by, &volume, &node, access, (&call.constraints, &call.users)).await?.node;
         let task = match pre_backup_command {
             Some(pre_backup_command) => {
                 self.pre_backup_task(by.clone(), &volume, node.id, pre_backup_command).await?
@@ -157,7 +161,7 @@ impl Operations {
         volume: &str,
         node: &str,
         access: Option<VolumeAccessKind>,
-        constraints: &[Constraint],
+        needs: (&[Constraint], &[ServiceSpec]),
     ) -> Result<NodeView, OperationError> {
         let whereabouts = match self.query(by, GetAnyVolume(volume.to_owned())).await {
             Err(OperationError::Api(ApiError::NotFound { .. })) if access.is_none() => {
@@ -177,7 +181,7 @@ impl Operations {
                     Err(ApiError::FailedPrecondition(text).into())
                 }
                 Some(VolumeAccessKind::Import | VolumeAccessKind::Restore) | None => {
-                    self.node_for_new_data(by, volume, constraints).await
+                    self.node_for_new_data(by, volume, needs).await
                 }
             },
             (named, _) => self.query(by, GetNode(named.to_owned())).await,
@@ -243,7 +247,7 @@ impl Operations {
         &self,
         by: &Principal,
         volume: &str,
-        constraints: &[Constraint],
+        (constraints, users): (&[Constraint], &[ServiceSpec]),
     ) -> Result<NodeView, OperationError> {
         let views = self.query(by, ListVolumes).await?;
         let volumes = || views.iter().map(|view| &*view.volume);
@@ -251,20 +255,55 @@ impl Operations {
         let preferred =
             stack.map(|stack| StackVolumeCounts::new(stack, volumes()).preferred_nodes()).unwrap_or_default();
         let rank = |node: NodeId| preferred.iter().position(|it| *it == node).unwrap_or(usize::MAX);
-        let nodes = self.query(by, ListNodes).await?.into_iter();
+        let nodes = self.query(by, ListNodes).await?;
+        let mut users = users.to_vec();
+        let is_mixed = nodes.iter().any(|it| it.node.engine.platform != nodes[0].node.engine.platform);
+        let images = self.images.for_caller(by).for_stack(stack.map_or("", String::as_str));
+        for spec in users.iter_mut().filter(|_| is_mixed) {
+            let resolved =
+                images.resolve(&spec.task.container.image.name, crate::images::QueryRegistry::Yes).await;
+            spec.task.placement.platforms = resolved.map(|it| it.platforms).unwrap_or_default();
+        }
+        let has_platforms = |view: &NodeView| {
+            users
+                .iter()
+                .all(|it| view.node.engine.platform.is_among(it.labels.requested_platform().as_slice()))
+        };
         let is_eligible = |view: &NodeView| {
             view.state == NodeState::Ready
                 && view.node.spec.availability == Availability::Active
                 && constraints.iter().all(|constraint| constraint.matches(&view.node))
         };
-        let best =
-            nodes.filter(is_eligible).min_by_key(|view| (rank(view.node.id), view.tasks, view.node.id));
+        let best = nodes.into_iter().filter(is_eligible).min_by_key(|view| {
+            (!can_run(view, &users), !has_platforms(view), rank(view.node.id), view.tasks, view.node.id)
+        });
         Ok(best.ok_or_else(|| {
             ApiError::FailedPrecondition(
                 "no eligible node is ready to store the volume; see swarmctl node ls".to_owned(),
             )
         })?)
     }
+}
+
+/// Whether one task of each service fits on the node, beside the tasks that it has.
+fn can_run(view: &NodeView, services: &[ServiceSpec]) -> bool {
+    let (engine, tasks) = (&view.node.engine, || services.iter().map(|it| &it.task));
+    let fits = |of: fn(&swarm_model::Resources) -> u64| {
+        tasks().map(|it| of(&it.reservations)).fold(of(&view.reserved_resources), u64::saturating_add)
+            <= of(&engine.capacity())
+    };
+    let has_resource = |(kind, demand): (&String, &swarm_model::GenericDemand)| {
+        let supply = engine.generic_resources.get(kind).map_or(0, |it| it.amount());
+        demand.units_for(supply)
+            <= supply.saturating_sub(view.generic_reserved.get(kind).copied().unwrap_or(0))
+    };
+    fits(|it| it.memory_bytes)
+        && fits(|it| it.cpu_nanos)
+        && tasks().all(|it| {
+            engine.platform.is_among(&it.placement.platforms)
+                && it.placement.devices.iter().all(|it| engine.devices.contains(it))
+                && it.container.generic_resources.iter().all(has_resource)
+        })
 }
 
 enum VolumeLocation {

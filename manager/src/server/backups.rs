@@ -76,6 +76,10 @@ pub fn volume_request(
             volume: if let What::RestoreVolume(it) = what { it.of.clone() } else { volume.clone() },
             location,
         }),
+        users: match what {
+            What::ImportVolume(it) => super::services::valid_specs(it.users.clone()),
+            _ => Vec::new(),
+        },
         constraints: match what {
             What::ImportVolume(it) => parse_constraints(&it.constraints)?,
             _ => Vec::new(),

@@ -48,7 +48,7 @@ pub fn limit_to_scope(operations: &Operations, by: &Principal, what: &mut What) 
 pub fn relay_build(
     operations: Operations,
     by: Principal,
-    (build, v1::BuildImage { names, stack, .. }): (Id, v1::BuildImage),
+    (build, v1::BuildImage { names, stack, is_part, .. }): (Id, v1::BuildImage),
     from_node: ResponseStream<v1::FromTask>,
 ) -> ResponseStream<v1::FromTask> {
     let (to_operator, receiver) = mpsc::channel(QUEUE_CAPACITY);
@@ -56,7 +56,7 @@ pub fn relay_build(
         let images = operations.images.clone();
         let (auditor, actor, image_names) = (operations.clone(), by.clone(), names.clone());
         let note = |failure| record_build_failure(auditor, actor, image_names, failure);
-        let load = |archive| import_image(operations, by, (build, names, stack), archive);
+        let load = |archive| import_image(operations, by, (build, names, stack), is_part, archive);
         tokio::select! {
             last = relay_messages(from_node, &to_operator, load, note) => if let Some(last) = last {
                 let _ = to_operator.send(last).await;
@@ -133,9 +133,15 @@ async fn import_image(
     operations: Operations,
     by: Principal,
     (build, names, stack): (Id, Vec<String>, String),
+    is_part: bool,
     archive: Upload,
 ) -> ImportResult {
     let (started, pinned) = (Instant::now(), operations.task_streams.take_pinned_layers(build));
+    if is_part {
+        operations.engine.check_disk_space()?;
+        let digest = operations.images.load_part(&by, archive, pinned).await?.to_string();
+        return Ok(v1::BuiltImage { images: vec![v1::Image { digest, ..Default::default() }] });
+    }
     let names = names.iter().map(|name| parse_new_name(name)).collect::<Result<Vec<_>, _>>()?;
     let images = operations.load_built_image(by, (names, &stack), archive, pinned).await?;
     let image = images.first().map(|image| image.name.as_str());

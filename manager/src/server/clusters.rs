@@ -7,7 +7,7 @@ use std::time::Duration;
 use swarm_manager_core::api::{
     ContinueRebuild, GetCluster, GetProxy, GetSecrets, ProxyNodeView, RenewTunnelKeys, SetAlertWebhook,
     SetBindPaths, SetCertificateLife, SetClusterBackups, SetDockerSettings, SetEncryption, SetHealthPort,
-    SetNodeLoss, SetPrivileges, SetProxy, SetTrashRetention,
+    SetImageRetention, SetNodeLoss, SetPrivileges, SetProxy, SetTrashRetention,
 };
 use swarm_model::{AlertFormat, Constraint, Principal, ProxySettings};
 use swarm_pki::JoinToken;
@@ -103,6 +103,14 @@ impl Clusters for Operations {
     async fn set_bind_paths(&self, request: Request<v1::SetBindPathsRequest>) -> Reply<v1::Cluster> {
         let (by, v1::SetBindPathsRequest { add, remove }) = split_principal(request)?;
         Ok(Response::new(views::wire_cluster(&self.command(by, SetBindPaths { add, remove }).await?)))
+    }
+
+    async fn set_image_retention(
+        &self,
+        request: Request<v1::SetImageRetentionRequest>,
+    ) -> Reply<v1::Cluster> {
+        let (by, request) = split_principal(request)?;
+        Ok(Response::new(views::wire_cluster(&self.command(by, SetImageRetention(request.tags)).await?)))
     }
 
     async fn set_trash_retention(

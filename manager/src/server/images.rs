@@ -160,6 +160,28 @@ impl Images for ImageCalls {
         Ok(Response::new(to_defaults(config)))
     }
 
+    async fn plan_build(&self, request: Request<v1::PlanBuildRequest>) -> Reply<v1::BuildPlan> {
+        let (by, request) = split_principal(request)?;
+        let plan = self
+            .operations
+            .query(
+                &by,
+                swarm_manager_core::api::GetBuildPlatforms(super::services::valid_specs(request.services)),
+            )
+            .await?;
+        let [required, optional] =
+            [plan.required, plan.optional].map(|all| all.iter().map(ToString::to_string).collect());
+        Ok(Response::new(v1::BuildPlan { required, optional }))
+    }
+
+    async fn combine(&self, request: Request<v1::CombineImagesRequest>) -> Reply<v1::LoadImageResponse> {
+        let (by, v1::CombineImagesRequest { digests, names, stack }) = split_principal(request)?;
+        let names = names.iter().map(|it| crate::images::parse_new_name(it)).collect::<Result<_, _>>()?;
+        let images = self.operations.images.for_stack(&stack).combine(by, digests, names).await;
+        self.operations.images.collect_garbage();
+        Ok(Response::new(v1::LoadImageResponse { images: views::wire_images(&images?) }))
+    }
+
     async fn tag(&self, request: Request<v1::TagImageRequest>) -> Reply<v1::Image> {
         let (by, v1::TagImageRequest { source, target }) = split_principal(request)?;
         let image = self.operations.images.tag(by, &source, &target).await?;

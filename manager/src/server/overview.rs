@@ -52,7 +52,9 @@ impl Overview for OverviewCalls {
         let query = GetOverview { service: service_filter(request.into_inner()), known_version: None };
         let view = self.operations.query(&by, query).await?;
         let view = view.ok_or_else(|| Status::unavailable("this manager is no longer the leader"))?;
-        Ok(Response::new(wire_overview(&self.operations, &view)))
+        let mut overview = wire_overview(&self.operations, &view);
+        overview.notices.extend(self.operations.images.for_caller(&by).retention_notice().await);
+        Ok(Response::new(overview))
     }
 
     async fn watch(&self, request: Request<v1::GetOverviewRequest>) -> Reply<Self::WatchStream> {

@@ -130,6 +130,12 @@ impl Services for Operations {
     }
 }
 
+/// For requests that only prepare a deployment, which reports an invalid spec itself.
+pub(super) fn valid_specs(specs: Vec<v1::ServiceSpec>) -> Vec<ServiceSpec> {
+    const MAX_SPECS: usize = 500;
+    specs.into_iter().take(MAX_SPECS).flat_map(ServiceSpec::try_from).collect()
+}
+
 /// Converts a spec, and also returns whether its image may be resolved in its registry.
 pub(super) fn parse_spec(spec: Option<v1::ServiceSpec>) -> Result<(ServiceSpec, QueryRegistry), Status> {
     let wire = spec

@@ -41,6 +41,7 @@ pub fn wire_cluster(view: &ClusterView) -> v1::Cluster {
         bind_paths: cluster.bind_paths.clone(),
         docker_settings: Some((&cluster.docker_settings).into()),
         health_port: cluster.health_port.into(),
+        image_retention: cluster.image_retention,
         trash_retention_ms: u64::try_from(
             cluster.trash_retention.unwrap_or(TrashTerms::DEFAULT_RETENTION).as_millis(),
         )

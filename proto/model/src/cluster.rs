@@ -54,6 +54,9 @@ pub struct Cluster {
     /// How long nodes keep removed data. `None` means [`crate::TrashTerms::DEFAULT_RETENTION`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trash_retention: Option<Duration>,
+    /// How many numbered tags of each repository the image store keeps. 0 keeps all.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub image_retention: u32,
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub data_port: DataPort,
     /// Nodes must replace tunnel keys that are older than this time. With `None`, they rotate on their own schedule.
@@ -293,6 +296,17 @@ impl std::fmt::Debug for JoinSecrets {
 }
 
 impl Cluster {
+    /// Returns a network of a host that conflicts with the nodes' blocks of the gateway pool. A route that is larger than the
+    /// pool is no conflict, because the cluster's more specific routes take precedence.
+    pub fn pool_conflict(pool: Ipv4Net, last_node_index: u16, host_networks: &[Ipv4Net]) -> Option<Ipv4Net> {
+        /// A joining host's own networks must not overlap the next this many per-node subnets of the gateway pool.
+        const SPARE_ADDRESS_BLOCKS: u32 = 8;
+        let lowest =
+            host_networks.iter().copied().filter(|it| pool.contains(it)).min_by_key(Ipv4Net::network)?;
+        let block = (lowest.network().to_bits() - pool.network().to_bits()) >> (32 - Self::NODE_BLOCK_PREFIX);
+        (block <= u32::from(last_node_index) + SPARE_ADDRESS_BLOCKS).then_some(lowest)
+    }
+
     pub const MIN_CERTIFICATE_LIFE: Duration = Duration::from_secs(60 * 60);
     pub const MAX_FORMER_ROOTS: usize = 8;
     /// The first state format that stores [`Self::former_roots`].

@@ -16,6 +16,9 @@ pub struct Image {
     /// The size of all blobs.
     pub total_bytes: u64,
     pub platform: Platform,
+    /// The further platforms whose content is stored, if the digest names an index.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub other_platforms: Vec<Platform>,
     /// The stack for which the tag was built or loaded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stack: Option<String>,
@@ -28,6 +31,15 @@ impl Image {
     /// The repository of untagged images. The store replaces any tag in it with the digits of the image's digest. No
     /// registry can have this domain.
     pub const UNTAGGED_REPOSITORY: &str = "untagged.invalid/image";
+
+    /// The state format that introduced images with several platforms, and the retention of tags.
+    pub const INDEX_FORMAT: u32 = 16;
+
+    pub fn platforms(&self) -> Vec<Platform> {
+        let mut all = Vec::from_iter(self.other_platforms.iter().chain([&self.platform]).cloned());
+        all.sort();
+        all
+    }
 
     /// Returns the digits of the image's ID if `name` is the placeholder name of an untagged image.
     pub fn untagged_id(name: &str) -> Option<&str> {

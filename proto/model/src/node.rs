@@ -147,7 +147,27 @@ impl Node {
     }
 }
 
+impl std::fmt::Display for Platform {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}/{}", self.os, Self::canonical_arch(&self.arch))
+    }
+}
+
 impl Platform {
+    /// Parses `OS/ARCH[/VARIANT]`. Placement ignores the variant.
+    pub fn parse(text: &str) -> Option<Self> {
+        let mut parts = text.split('/');
+        Some(Self { os: parts.next()?.to_owned(), arch: Self::canonical_arch(parts.next()?) })
+    }
+
+    /// Whether this platform runs an image for `platforms`. An empty list or an empty field matches anything.
+    pub fn is_among(&self, platforms: &[Self]) -> bool {
+        let same_os = |os: &str| os.is_empty() || os.eq_ignore_ascii_case(&self.os);
+        let same_arch =
+            |arch: &str| arch.is_empty() || Self::canonical_arch(arch) == Self::canonical_arch(&self.arch);
+        platforms.is_empty() || platforms.iter().any(|it| same_os(&it.os) && same_arch(&it.arch))
+    }
+
     /// Returns an architecture's canonical name: `amd64` for `x86_64`, `arm64` for `aarch64`, or else lower case.
     pub fn canonical_arch(arch: &str) -> String {
         match arch.to_ascii_lowercase().as_str() {

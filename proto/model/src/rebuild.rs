@@ -34,6 +34,9 @@ pub struct BackupContents {
     pub volumes: Vec<ListedVolume>,
     pub scheduled_jobs: Vec<String>,
     pub missing_images: Vec<String>,
+    /// The platforms on which the services' images may run, by image name.
+    #[serde(default)]
+    pub image_platforms: std::collections::BTreeSet<(String, Vec<crate::Platform>)>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -175,6 +175,8 @@ pub struct VolumeOrders {
     pub trash: BTreeMap<String, crate::TrashMetadata>,
     /// The images of the services that would fail over to this node.
     pub standby_images: Vec<crate::ImageRef>,
+    /// The images of the jobs and the idle services that have run on this node.
+    pub idle_images: Vec<crate::ImageRef>,
 }
 
 /// Identifies an operator's stream (e.g. `exec`), and the manager that waits for the agent to connect it.
@@ -362,19 +364,20 @@ impl Assignment {
             || !ours.is_empty() && !ports(&other.ports).is_disjoint(&ours)
     }
 
-    /// Whether both tasks write to the same volume or host directory. Only names are compared; links are not followed.
-    pub fn shares_data(&self, other: &Self) -> bool {
-        self.written_sources()
-            .any(|ours| other.written_sources().any(|it| it.starts_with(ours) || ours.starts_with(it)))
-    }
-
     /// Returns the volume names and host paths that the task writes to. A volume name never equals a host path.
-    fn written_sources(&self) -> impl Iterator<Item = &Path> {
+    pub fn written_sources(&self) -> impl Iterator<Item = &Path> {
         let mounts = self.spec.container.mounts.iter().filter(|mount| mount.holds_data());
-        mounts.filter_map(|mount| match &mount.kind {
+        let sources = mounts.filter_map(|mount| match &mount.kind {
             MountKind::Volume { name, .. } => Some(Path::new(name)),
             MountKind::Bind { source, .. } => Some(Path::new(source)),
             MountKind::Anonymous { .. } | MountKind::Nfs { .. } | MountKind::Tmpfs { .. } => None,
+        });
+        sources.flat_map(|it| {
+            it.to_str()
+                .and_then(|it| self.volume_sources.get(it))
+                .map(|it| Path::new(&it.path))
+                .into_iter()
+                .chain([it])
         })
     }
 }

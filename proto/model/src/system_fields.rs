@@ -54,6 +54,8 @@ fields! {
     bridge, set_bridge: Option<BridgeState> = "swarm.docker-bridge";
     /// The name of the service's preview. Nodes keep no log history and no access log for a preview.
     preview, set_preview: Option<&String> = "swarm.preview";
+    /// The `platform` of a Compose service. The managers narrow the image's platforms to it.
+    requested_platform, set_requested_platform: Option<crate::Platform> = "swarm.platform";
     /// The image that `compose pull` found for the next deployment.
     pulled_image, set_pulled_image: Option<PulledImage<'_>> = "swarm.pulled";
     /// The `container_name` of a Compose service that was deployed in exact mode.
@@ -165,6 +167,7 @@ macro_rules! encodings {
 encodings! {
     bool: |text| text.is_some(), |it| it.then_some("true");
     Option<&'a String>: |text| text, |it| it;
+    Option<crate::Platform>: |text| crate::Platform::parse(text?), |it| Some(it?.to_string());
     Option<u64>: |text| text?.parse().ok(), |it| Some(it?.to_string());
     BTreeSet<u32>:
         |text| text.into_iter().flat_map(|it| it.split(',')).flat_map(str::parse).collect(),

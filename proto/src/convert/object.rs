@@ -168,6 +168,7 @@ impl From<&model::Image> for wire::Image {
             digest: image.digest.clone(),
             total_bytes: image.total_bytes,
             platform: image.platform.to_wire(),
+            other_platforms: image.other_platforms.iter().map(Into::into).collect(),
             stack: image.stack.clone().unwrap_or_default(),
         }
     }

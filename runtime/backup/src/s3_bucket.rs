@@ -175,6 +175,11 @@ impl Store for Bucket {
     }
 
     fn keeps_removed_files(&self) -> bool {
-        self.is_versioned.get()
+        self.is_versioned.get() && {
+            let request =
+                self.signed_request(Method::Get, self.bucket.base_url(), &[("lifecycle", "")], Bytes::new());
+            let rules = self.runtime.block_on(request.send(|_, body| Ok(body.to_owned())));
+            !rules.is_ok_and(|it| xml::expires_old_versions(&it, &self.prefix))
+        }
     }
 }

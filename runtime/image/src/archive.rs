@@ -58,8 +58,8 @@ pub struct ImportedImage {
     pub names: Vec<Reference>,
     /// The manifest, or an index over several platforms.
     pub target: Descriptor,
-    /// The manifest of the first platform. Unlike an index, it refers only to blobs that the archive contained.
-    pub first_manifest: Option<Descriptor>,
+    /// The manifests of `platforms`. Unlike an index, they refer only to blobs that the archive contained.
+    pub manifests: Vec<Descriptor>,
     /// The platforms for which all blobs are present.
     pub platforms: Vec<Platform>,
     /// All blobs of the image, with `root_descriptor` last.
@@ -210,6 +210,36 @@ fn scan_layer_frames(
         .collect()
 }
 
+impl ImportedImage {
+    /// Makes `target` refer to `manifests` and nothing else. Blocks.
+    pub fn rewrite_target(&mut self, store: &ContentStore) -> Result<(), crate::StoreError> {
+        if let [only] = &self.manifests[..] {
+            self.target = only.clone();
+            return Ok(());
+        }
+        let entries = self.manifests.iter().zip(&self.platforms).map(|(it, Platform { os, architecture, variant })| {
+            let mut platform = serde_json::json!({"os": os, "architecture": architecture});
+            if !variant.is_empty() {
+                platform["variant"] = variant.as_str().into();
+            }
+            serde_json::json!({"mediaType": it.media_type, "digest": it.digest, "size": it.size, "platform": platform})
+        });
+        let kind = crate::media_type::OCI_INDEX;
+        let index =
+            serde_json::json!({"schemaVersion": 2, "mediaType": kind, "manifests": Vec::from_iter(entries)});
+        self.target = store.write_bytes(kind, index.to_string().as_bytes())?;
+        Ok(())
+    }
+
+    /// Adds the platforms of another image, but leaves `target` unchanged.
+    pub fn merge(&mut self, mut other: Self) {
+        other.blobs.retain(|it| !self.blobs.contains(it));
+        self.blobs.extend(other.blobs);
+        self.manifests.extend(other.manifests);
+        self.platforms.extend(other.platforms);
+    }
+}
+
 impl From<UnverifiedImage> for ImportedImage {
     fn from(candidate: UnverifiedImage) -> Self {
         let platforms = candidate.manifests.iter().map(|image| image.config.platform.clone()).collect();
@@ -220,7 +250,7 @@ impl From<UnverifiedImage> for ImportedImage {
                 blobs.push(blob.clone());
             }
         }
-        let first_manifest = candidate.manifests.first().map(|image| image.manifest.clone());
-        Self { names: candidate.names, target: candidate.target, first_manifest, platforms, blobs }
+        let manifests = candidate.manifests.iter().map(|image| image.manifest.clone()).collect();
+        Self { names: candidate.names, target: candidate.target, manifests, platforms, blobs }
     }
 }

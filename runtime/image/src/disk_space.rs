@@ -1,17 +1,13 @@
 //! Free space checks. Pulling and unpacking never fill the disk, because running containers and the Raft log need it.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 /// One twentieth of a disk is reserved for other uses, up to `MAX_RESERVED_BYTES`.
 const SPACE_RESERVE_DIVISOR: u64 = 20;
 const MAX_RESERVED_BYTES: u64 = 1 << 30;
 /// On a file system with a fixed number of inodes, one hundredth of them is reserved.
 const INODE_RESERVE_DIVISOR: u64 = 100;
-/// The bytes written between two free space checks. A check takes a microsecond.
-const CHECK_INTERVAL_BYTES: u64 = 4 << 20;
-/// The assumed disk usage of a small file.
-const FILE_OVERHEAD_BYTES: u64 = 4 << 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DiskSpace {
@@ -37,6 +33,12 @@ impl DiskSpace {
         (self.total_bytes / SPACE_RESERVE_DIVISOR).min(MAX_RESERVED_BYTES)
     }
 
+    /// Whether caches should shrink, well before anything fails.
+    pub fn is_low(&self) -> bool {
+        self.free_bytes < 3 * self.reserved_bytes()
+            || self.free_inodes < 10 * (self.total_inodes / INODE_RESERVE_DIVISOR)
+    }
+
     /// Returns a message for the operator if space or inodes are low.
     pub fn shortage_message(&self) -> Option<String> {
         let mib = |bytes: u64| bytes >> 20;
@@ -51,50 +53,5 @@ impl DiskSpace {
         } else {
             None
         }
-    }
-}
-
-/// Tracks the bytes that a writer produces, and fails before the disk is full.
-#[derive(Debug)]
-pub(crate) struct FreeSpaceGuard {
-    directory: PathBuf,
-    unchecked_bytes: u64,
-}
-
-impl FreeSpaceGuard {
-    pub(crate) fn new(directory: &Path) -> Self {
-        Self { directory: directory.to_owned(), unchecked_bytes: CHECK_INTERVAL_BYTES }
-    }
-
-    /// Accounts for a write and periodically checks the free space. Call it before creating or writing a file.
-    pub(crate) fn check_write(&mut self, bytes: u64) -> io::Result<()> {
-        self.unchecked_bytes += bytes + FILE_OVERHEAD_BYTES;
-        if self.unchecked_bytes < CHECK_INTERVAL_BYTES {
-            return Ok(());
-        }
-        self.unchecked_bytes = 0;
-        match DiskSpace::for_path(&self.directory)?.shortage_message() {
-            Some(shortage) => Err(io::Error::new(io::ErrorKind::StorageFull, shortage)),
-            None => Ok(()),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn disk_space(free_bytes: u64, total_bytes: u64, free_inodes: u64) -> DiskSpace {
-        DiskSpace { free_bytes, total_bytes, free_inodes, total_inodes: 1_000 }
-    }
-
-    #[test]
-    fn a_shortage_is_reported_below_the_reserve() {
-        assert_eq!(disk_space(60 << 20, 1 << 30, 500).shortage_message(), None);
-        let text = disk_space(40 << 20, 1 << 30, 500).shortage_message().unwrap();
-        assert!(text.contains("40 MiB free") && text.contains("51 MiB"), "{text}");
-        let large = disk_space(2 << 30, 1 << 40, 500);
-        assert_eq!(large.shortage_message(), None, "of a large disk no more than 1 GiB");
-        assert!(disk_space(1 << 30, 1 << 30, 5).shortage_message().unwrap().contains("inodes: 5 free"));
     }
 }

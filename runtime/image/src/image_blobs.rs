@@ -75,13 +75,15 @@ fn push_unique(blobs: &mut Vec<Descriptor>, blob: &Descriptor) {
 }
 
 impl ImageManifest {
-    /// Loads the image for this machine's platform, or else for the first platform that `target` lists.
+    /// Loads the image for this machine's platform, or else for the first platform of `target` that the store has.
     pub fn load_any_platform(store: &ContentStore, target: &Descriptor) -> Result<Self, ManifestError> {
-        match Self::load(store, target, &Platform::current()) {
-            Err(ManifestError::NoPlatform { offered, .. }) if !offered.is_empty() => {
-                Self::load(store, target, &offered[0])
-            }
-            found => found,
-        }
+        Self::load(store, target, &Platform::current()).or_else(|error| {
+            // No image is for this platform, so the error lists all that there are.
+            let nowhere = Platform { architecture: "none".to_owned(), ..Platform::current() };
+            let Err(ManifestError::NoPlatform { offered, .. }) = Self::load(store, target, &nowhere) else {
+                return Err(error);
+            };
+            offered.iter().find_map(|it| Self::load(store, target, it).ok()).ok_or(error)
+        })
     }
 }

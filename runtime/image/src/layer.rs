@@ -24,7 +24,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use swarm_errors::ignore_not_found;
 
-use crate::disk_space::FreeSpaceGuard;
+use crate::eviction::FreeSpaceGuard;
 use crate::manifest::Layer;
 use crate::store::create_private_dir;
 use crate::{ContentStore, Digest, ImageManifest, IncrementalLayer, StoreError};

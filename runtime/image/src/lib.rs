@@ -20,6 +20,7 @@ pub use descriptor::{Compression, Descriptor, MediaKind, Platform, PlatformError
 
 mod disk_space;
 pub use disk_space::DiskSpace;
+pub mod eviction;
 
 mod store;
 pub use store::{

@@ -48,6 +48,9 @@ pub struct BuildArgs {
     pub stack: Option<String>,
     #[arg(skip)]
     pub is_for_preview: bool,
+    /// The services that will run the image.
+    #[arg(skip)]
+    pub users: Vec<swarm_proto::v1::ServiceSpec>,
     /// Rebuild whenever a file changes, until Ctrl-C
     #[arg(long)]
     pub watch: bool,
@@ -60,7 +63,7 @@ pub struct BuildArgs {
     /// Set a label
     #[arg(long, value_parser = parse::label, value_name = "KEY=VALUE")]
     pub label: Vec<(String, String)>,
-    /// Target platform, e.g. linux/arm64; a node must have this platform
+    /// Comma-separated platforms, e.g. linux/arm64; each needs a node of that kind [default: those of the nodes]
     #[arg(long, value_name = "OS/ARCH", default_value = "", hide_default_value = true)]
     pub platform: String,
     /// Progress format; plain prints all output line by line

@@ -207,6 +207,9 @@ pub enum ClusterCommand {
         /// How long nodes keep removed or replaced volume data for volume undo; 0 turns that off [default: 24h]
         #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
         trash_retention: Option<Duration>,
+        /// How many tags of each repository the image store keeps, besides those in use or without a digit; 0 keeps all [default: 0]
+        #[arg(long, value_name = "TAGS")]
+        image_retention: Option<u32>,
         /// URL to which the leader posts new and resolved problems; "none" disables the webhook
         #[arg(long, value_name = "URL", value_parser = clap::builder::NonEmptyStringValueParser::new())]
         alert_webhook: Option<String>,

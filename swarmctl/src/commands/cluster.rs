@@ -25,6 +25,7 @@ pub async fn run(client: &Client, command: Command) -> Result<()> {
             bind_path_rm,
             health_port,
             trash_retention,
+            image_retention,
             alert_webhook,
             alert_format,
             privileges,
@@ -37,9 +38,8 @@ pub async fn run(client: &Client, command: Command) -> Result<()> {
             proxy_settings::update(client, *proxy, acme).await?;
             set_health_port(client, health_port).await?;
             super::volume::trash::set_retention(client, trash_retention).await?;
-            if renew_network_keys {
-                client.clusters().renew_tunnel_keys(v1::RenewTunnelKeysRequest {}).await?;
-            }
+            set_image_retention(client, image_retention).await?;
+            renew_tunnel_keys(client, renew_network_keys).await?;
             alerts::update(client, alert_webhook, alert_format).await?;
             set_privileges(client, privileges).await?;
             set_node_loss_timeouts(client, &timeouts).await?;
@@ -125,9 +125,9 @@ async fn leave(client: &Client, force: bool) -> Result<()> {
     let leave_call = leave_client.leave(v1::LeaveRequest { force });
     tokio::pin!(leave_call);
     let mut reported = Vec::new();
-    loop {
+    let left = loop {
         tokio::select! {
-            leave_call = &mut leave_call => break drop(leave_call?),
+            leave_call = &mut leave_call => break leave_call?.into_inner(),
             () = tokio::time::sleep(LEAVE_POLL_INTERVAL) => {}
         }
         let Ok(status) = local.status(v1::LocalStatusRequest {}).await else { continue };
@@ -136,7 +136,10 @@ async fn leave(client: &Client, force: bool) -> Result<()> {
             eprintln!("Waiting for tasks to move: {}", waits_for.join(", "));
             reported = waits_for;
         }
-    }
+    };
+    left.kept_volumes
+        .iter()
+        .for_each(|path| eprintln!("warning: volume data stays on this host, outside the cluster: {path}"));
     // A node that was removed has no entry in the node list, and a duplicate node's entry belongs to the original. Such
     // nodes report no managers and need no `node rm` hint.
     if node.managers.is_empty() {
@@ -164,6 +167,25 @@ async fn set_bind_paths(client: &Client, add: Vec<String>, remove: Vec<String>) 
     if !(add.is_empty() && remove.is_empty()) {
         client.clusters().set_bind_paths(v1::SetBindPathsRequest { add, remove }).await?;
     }
+    Ok(())
+}
+
+async fn renew_tunnel_keys(client: &Client, is_requested: bool) -> Result<()> {
+    if is_requested {
+        client.clusters().renew_tunnel_keys(v1::RenewTunnelKeysRequest {}).await?;
+    }
+    Ok(())
+}
+
+async fn set_image_retention(client: &Client, tags: Option<u32>) -> Result<()> {
+    let Some(tags) = tags else { return Ok(()) };
+    crate::connection::older_managers::require_format(
+        client,
+        swarm_model::Image::INDEX_FORMAT,
+        "--image-retention",
+    )
+    .await?;
+    client.clusters().set_image_retention(v1::SetImageRetentionRequest { tags }).await?;
     Ok(())
 }
 
@@ -373,6 +395,7 @@ async fn cluster_fields(client: &Client, with_id: bool) -> Result<Fields> {
             if cluster.health_port == 0 { "none".to_owned() } else { cluster.health_port.to_string() },
         ),
         ("TrashRetention", format_duration(cluster.trash_retention_ms)),
+        ("ImageRetention", cluster.image_retention.to_string()),
         ("AlertWebhook", webhook),
         ("AlertFormat", alert_format.name().to_owned()),
         ("RaftTerm", cluster.raft_term.to_string()),

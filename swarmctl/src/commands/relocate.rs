@@ -22,6 +22,23 @@ pub enum NodeEvent<'a> {
     LabelRemoved(&'a str),
 }
 
+/// Lists the node's volumes, also unused ones, and the host paths that services wrote to there.
+pub async fn data_on_node(client: &Client, node: &str) -> Result<Vec<String>> {
+    let has_copy = |volume: &&v1::Volume| {
+        ["", node].contains(&&*volume.owner_id)
+            && volume.copies.iter().any(|it| it.node_id == node && !it.being_deleted)
+    };
+    let volumes = super::volume::backup::all_volumes(client).await?;
+    let mut data = Vec::from_iter(volumes.iter().filter(has_copy).map(|it| format!("volume {}", it.name)));
+    for service in client.list_services().await? {
+        let paths = Vec::from_iter(service.spec.iter().flat_map(super::overview::backups::writable_binds));
+        if !paths.is_empty() && client.tasks_of(&service.id).await?.iter().any(|it| it.node_id == node) {
+            data.extend(paths.iter().map(|path| format!("{path} of service {}", service.name())));
+        }
+    }
+    Ok(data)
+}
+
 /// Prints the tasks that have data on the node, and how the change affects them.
 pub async fn warn_about_data(client: &Client, node: &v1::Node, event: &NodeEvent<'_>) -> Result<()> {
     let services = client.list_services().await?;

@@ -125,6 +125,11 @@ pub async fn build(
     builds.iter_mut().for_each(|(_, args)| args.is_for_preview = !stack.preview_images.is_empty());
     preview::use_own_base_images(&mut builds, &stack.preview_images);
     let dependencies = build_dependencies(&builds);
+    for (name, number) in &image_of {
+        builds[*number].1.users.push((&stack.services[name].spec).into());
+    }
+    // A base image is for all nodes, because other images need it on theirs.
+    dependencies.iter().flatten().for_each(|(_, base)| builds[*base].1.users.clear());
     if let BuildPurpose::Plan(plan_tags) = &mut purpose {
         for (_, args) in &mut builds {
             // Keep the image's repository name, so that a later deployment finds this build's cached steps.
@@ -159,8 +164,7 @@ fn find_producing_build(builds: &[(String, BuildArgs)], image: &str) -> Option<u
 /// Returns, for each build, the base images that another build produces, with that build's index.
 fn build_dependencies(builds: &[(String, BuildArgs)]) -> Vec<Vec<(String, usize)>> {
     let dependencies_of = |(index, (_, args)): (usize, &(String, BuildArgs))| {
-        // Git contexts are skipped, to avoid fetching a repository twice.
-        let bases = if builds.len() > 1 && args.path.is_dir() { base_images(args) } else { Vec::new() };
+        let bases = if builds.len() > 1 { base_images(args) } else { Vec::new() };
         let produced = bases
             .into_iter()
             .filter_map(|base| find_producing_build(builds, &base).map(|number| (base, number)));
@@ -240,6 +244,7 @@ fn build_args(image: &str, build: &Build, quiet: bool, files: &mut Vec<NamedTemp
         deploy: None,
         stack: Some(build.stack.clone()),
         is_for_preview: false,
+        users: Vec::new(),
         watch: false,
         dry_run: false,
         no_cache: build.no_cache,

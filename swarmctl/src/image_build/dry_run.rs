@@ -43,7 +43,11 @@ fn plan_request(build: v1::BuildImage) -> Request {
         dockerfile: build.dockerfile,
         target: Some(build.target_stage).filter(|target| !target.is_empty()),
         arguments: build.arguments,
-        platform: if build.platform.is_empty() { local_platform() } else { build.platform },
+        platform: if build.platform.is_empty() {
+            local_platform()
+        } else {
+            build.platform.split(',').take(1).collect()
+        },
         labels: build.labels,
         contexts: directories.chain(images).collect(),
     }

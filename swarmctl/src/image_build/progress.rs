@@ -142,6 +142,12 @@ impl BuildDisplay {
         }
     }
 
+    /// Shows another build in place of the previous one.
+    pub fn restart(&mut self, notice: &str) {
+        (self.steps, self.activity) = (BTreeMap::new(), None);
+        self.print_notice(notice);
+    }
+
     pub fn finish(&mut self) {
         if self.mode == DisplayMode::Live {
             self.steps.clear();

@@ -23,6 +23,23 @@ pub fn locked_finding() -> Finding {
     Finding::failure("lock", "this manager is locked; its containers keep running", "swarmctl cluster unlock")
 }
 
+/// It is no warning, because the host's firewall must protect such an address from the whole internet anyway.
+pub fn check_public_addresses(
+    data_address: std::net::Ipv4Addr,
+    all: &[(String, std::net::Ipv4Addr)],
+) -> Option<Finding> {
+    let (_, public) = all.iter().find(|(_, it)| {
+        let is_shared = matches!(it.octets(), [100, 64..128, ..] | [198, 18..20, ..]);
+        !(*it == data_address || it.is_private() || it.is_loopback() || it.is_link_local() || is_shared)
+    })?;
+    Some(Finding::ok(
+        "address",
+        format!(
+            "containers of other nodes can reach host programs at {public}, unless those nodes set guard-public-addresses"
+        ),
+    ))
+}
+
 /// Fails if the kernel cannot run a node.
 pub async fn require_kernel() -> anyhow::Result<()> {
     let Finding { severity, description, advice, .. } = tokio::task::spawn_blocking(check_kernel).await?;

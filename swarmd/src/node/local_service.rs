@@ -356,7 +356,7 @@ impl LocalService {
         DataDir::new(&node.config).delete_membership().map_err(|error| to_status(&error))?;
         *node.removal.lock().await = None;
         info!("left the cluster");
-        Ok(Response::new(v1::LeaveResponse {}))
+        Ok(Response::new(shutdown::leave_response(&self.0.volumes_directory())))
     }
 
     /// Leaves the cluster as a locked manager. This needs `force`, because the node cannot notify the other managers.
@@ -387,7 +387,7 @@ impl LocalService {
         *node.suspension.lock().await = None;
         node.router.set_no_cluster();
         info!("left the cluster");
-        Ok(Response::new(v1::LeaveResponse {}))
+        Ok(Response::new(shutdown::leave_response(&self.0.volumes_directory())))
     }
 
     /// Runs the checks of `cluster doctor` on a copy of the membership data, to avoid holding its lock for long.
@@ -398,6 +398,9 @@ impl LocalService {
         let host = Host { directory: node.config.data_dir.clone(), data_address, other_disks: Vec::new() };
         let checks = tokio::task::spawn_blocking(move || host.findings(ReportKind::ClusterDoctor).collect());
         let mut findings: Vec<Finding> = checks.await?;
+        if let Some(own) = data_address.filter(|_| !node.config.guard_public_addresses) {
+            findings.extend(doctor::check_public_addresses(own, &swarm_network::host_addresses()?));
+        }
         findings.extend(
             address::require_ipv4()
                 .err()

@@ -430,6 +430,7 @@ fn start_agent(
         network: NetworkOptions {
             ports_open_to_tasks: config.container_host_ports.clone(),
             allow_metadata: config.container_cloud_metadata,
+            guards_public_addresses: config.guard_public_addresses,
             stores_route_keys: config.store_route_keys,
             spare_namespaces: config.spare_namespaces,
             ..NetworkOptions::default()

@@ -94,6 +94,11 @@ impl Node {
         let UploadedBackup { options, mut backup } = upload;
         backup.is_rebuild = options.rebuild;
         let addresses = address::resolve_addresses(&options.advertise_address, &options.data_address)?;
+        if let Some([pool, used]) = backup.pool_conflict(&swarm_network::host_networks()?) {
+            anyhow::bail!(
+                "this host uses {used}, which is inside the backup's gateway pool {pool}; remove that address or route, or use another host"
+            );
+        }
         let state = backup.state.clone();
         // Listens on the former managers' port, because the other nodes will connect to that port.
         let port = state.managers.first().and_then(|manager| swarm_pki::port_of(&manager.address));

@@ -116,6 +116,13 @@ pub async fn leave(member: LeavingMember, caller: oneshot::Receiver<Infallible>)
     Ok(())
 }
 
+pub fn leave_response(volumes: &std::path::Path) -> swarm_proto::v1::LeaveResponse {
+    let names = swarm_agent::volume_names(volumes).unwrap_or_default();
+    swarm_proto::v1::LeaveResponse {
+        kept_volumes: names.iter().map(|it| volumes.join(it).display().to_string()).collect(),
+    }
+}
+
 pub struct LeavingMember {
     node: NodeId,
     shutdown: ShutdownHandle,

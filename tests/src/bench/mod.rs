@@ -1,5 +1,6 @@
 //! Benchmarks of `swarm-bench`, one module each. A benchmark checks its own results and fails if they are wrong.
 
+pub mod ageing;
 pub mod backup;
 pub mod balance;
 pub mod build;

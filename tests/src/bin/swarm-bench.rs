@@ -9,9 +9,9 @@ use swarm_tests::bench::programs::{
 };
 use swarm_tests::bench::supervisor::supervise;
 use swarm_tests::bench::{
-    backup, balance, build, commit, dashboard, distance, docker_api, exec, failover, fleet, idle, ingress,
-    logs, moves, network, node_loss, outliers, overview, peer_distribution, placement, preview, ready,
-    rebuild, scheduler, secret, shop, start, store, submit, undo, up, visitors, volume, wake,
+    ageing, backup, balance, build, commit, dashboard, distance, docker_api, exec, failover, fleet, idle,
+    ingress, logs, moves, network, node_loss, outliers, overview, peer_distribution, placement, preview,
+    ready, rebuild, scheduler, secret, shop, start, store, submit, undo, up, visitors, volume, wake,
 };
 use tracing_subscriber::EnvFilter;
 
@@ -92,6 +92,8 @@ enum Benchmark {
     Distance(distance::Options),
     /// Lost writes and downtime while a site moves in from Docker and back, against docker compose restart (root)
     Adopt(visitors::adopt::Options),
+    /// Failures and growth during many deployments, job runs and previews on small disks (root)
+    Ageing(ageing::Options),
     /// `service create` and `update` of three replicas with `--wait-until ready`, against Docker Swarm (root)
     Ready(ready::Options),
     /// Time until a preview of five services serves HTTPS; what 100 sleeping and expired previews leave behind (root)
@@ -142,6 +144,7 @@ impl Benchmark {
             Self::Outliers(_) => cluster(&[DEMO, HAPROXY, NGINX]),
             Self::Visitors(_) => cluster(&visitors::PROGRAMS),
             Self::Preview(_) => cluster(&[DEMO, BUSYBOX]),
+            Self::Ageing(_) => cluster(&[BUSYBOX]),
             Self::Shop(_) => cluster(&[CURL]),
             Self::DockerApi(_) | Self::Ready(_) => [cluster(&[BUSYBOX]), DOCKER.into()].concat(),
             Self::Wake(_) => [cluster(&[DEMO]), DOCKER.into()].concat(),
@@ -218,6 +221,7 @@ fn run(arguments: &Arguments) -> anyhow::Result<()> {
         Benchmark::Outliers(options) => outliers::run(options)?,
         Benchmark::Visitors(options) => visitors::run(options)?,
         Benchmark::Steady(options) => fleet::steady::run(options)?,
+        Benchmark::Ageing(options) => ageing::run(options)?,
         Benchmark::Adopt(options) => visitors::adopt::run(options)?,
         Benchmark::Distance(options) => distance::run(options)?,
         Benchmark::Up(options) => up::run(options)?,

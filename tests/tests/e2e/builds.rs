@@ -221,5 +221,18 @@ fn a_git_repository_can_be_the_build_context() {
         .env("GIT_CONFIG_VALUE_0", "git://nowhere/");
     let built = run_bounded(&mut build).expect("it runs");
     assert!(built.status.success(), "{built:?}");
+    // The repository's base image is now that of another service, whose build is slower.
+    cluster.ctl_ok("image tag base:1 root:1");
+    cluster.ctl_ok("image rm base:1");
+    let base =
+        r#"{image: 'base:1', build: {context: shop.git, dockerfile_inline: "FROM root:1\nRUN sleep 1"}}"#;
+    let file = cluster.write(
+        "compose.yaml",
+        format!("{{name: shop, services: {{app: {{build: 'git://nowhere/shop.git'}}, base: {base}}}}}"),
+    );
+    let mut compose = cluster.ctl_command(1, &format!("compose -f '{file}' build"));
+    let built =
+        run_bounded(compose.envs(build.get_envs().filter_map(|it| Some((it.0, it.1?))))).expect("it runs");
+    assert!(built.status.success(), "{built:?}");
     cluster.finish();
 }

@@ -3,6 +3,7 @@
 
 mod addresses;
 mod adopt;
+mod ageing;
 mod alerts;
 mod backups;
 mod bad_input;
@@ -48,6 +49,7 @@ mod operators;
 mod options;
 mod outdated_volumes;
 mod planned_downtime;
+mod platforms;
 mod ports;
 mod previews;
 mod primary_network;

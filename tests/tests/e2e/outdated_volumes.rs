@@ -94,6 +94,11 @@ fn newer_data_from_a_relocation_since_the_backup_is_reported_and_protected() {
         cluster.ctl_ok(&["exec", name, "sh", "-c", "echo newer > /data/file"]);
     }
 
+    cluster.run_on(4, "ip route add 10.192.4.0/24 dev lo");
+    cluster
+        .ctl_at(4, &format!("cluster restore --yes --advertise-addr {} '{backup}'", cluster.address(4)))
+        .assert_exit(1, "gateway pool");
+    cluster.run_on(4, "ip route del 10.192.4.0/24 dev lo");
     restore(&mut cluster, &backup);
     for number in [2, 3] {
         point_at_new_manager(&cluster, number);
@@ -101,6 +106,8 @@ fn newer_data_from_a_relocation_since_the_backup_is_reported_and_protected() {
     for volume in ["data", "kv-1"] {
         cluster.wait_text(4, "status", 1, &format!("swarmctl volume move --adopt {volume} node-3"));
     }
+    cluster.wait_text(4, "service ps --no-trunc db", 0, "newer");
+    cluster.wait_output(4, "exec db true", |it| it.code != 0);
     cluster.wait_text(4, "service rm db", 0, "");
     cluster.ctl_at(4, "volume prune --all --force").assert_exit(1, "newer data");
     for volume in ["data", "kv-1"] {

@@ -203,3 +203,30 @@ fn a_rebooted_worker_serves_its_routes_and_stores_keys_only_on_request() {
     https[1].wait("/");
     assert!(https[0].get("/").is_err());
 }
+
+#[test]
+fn a_hung_proxy_is_replaced_by_a_daemon_that_started_without_a_manager() {
+    let mut cluster = Cluster::start(2).with_demo();
+    cluster.ctl_ok(
+        "service create --name web --constraint node.role==worker --route open.test:80,tls=off demo:1",
+    );
+    let saved = cluster.data(2).join("agent/state/routes.pb");
+    RouteClient::http(cluster.address(2), "open.test").wait("/");
+    // The file has the task once it has a later route.
+    cluster.ctl_ok("service create --name later --replicas 0 --route later.test:80,tls=off demo:1");
+    swarm_tests::e2e::poll_until(
+        "the routes are saved",
+        || std::fs::read(&saved).unwrap_or_default(),
+        |it| String::from_utf8_lossy(it).contains("later.test"),
+    );
+    cluster.kill(1);
+    cluster.kill_and_restart(2);
+    let hung = swarm_tests::e2e::proxy_pids(&cluster, 2);
+    cluster.run_on(2, &format!("kill -STOP {}", hung[0]));
+    swarm_tests::e2e::poll_until(
+        "another proxy runs",
+        || swarm_tests::e2e::proxy_pids(&cluster, 2),
+        |it| !it.is_empty() && *it != hung,
+    );
+    RouteClient::http(cluster.address(2), "open.test").wait("/");
+}

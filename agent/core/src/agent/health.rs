@@ -16,6 +16,7 @@ use crate::timers::Timer;
 
 /// The delay before an unhealthy task is stopped, so that all load balancers can remove it first.
 const UNHEALTHY_STOP_DELAY: Duration = Duration::from_secs(2);
+const FROZEN_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The retry delay for a health check that failed while the agent process was paused or starved of CPU.
 const STALL_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The check interval is divided into this many start offsets, so that tasks do not all run checks at once.
@@ -72,6 +73,9 @@ impl AgentCore {
             NextProbe::Hook => {
                 let hook = entry.assignment.spec.container.post_start.clone();
                 self.run_hook(now, task, ProbeKind::PostStart, hook);
+            }
+            NextProbe::Check(_) if !self.probes.frozen_for(task, now).is_zero() => {
+                self.timers.set(Timer::Check(task), now + FROZEN_RETRY_DELAY)
             }
             NextProbe::Check(check) => {
                 let (probe, timeout) = (check.probe.clone(), check.timeout);

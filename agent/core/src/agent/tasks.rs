@@ -197,23 +197,28 @@ impl AgentCore {
         }
     }
 
+    pub(super) fn on_paths_resolved(&mut self, task: TaskId, paths: Vec<std::path::PathBuf>) {
+        if let Some(entry) = self.tasks.get_mut(&task) {
+            entry.real_paths = paths;
+        }
+    }
+
     /// Finds a local task that still holds a port, address or data that `task` needs. The managers assign nothing
     /// twice, but a node that reconnects receives the stop of the old task and the start of the new task together.
     fn conflicting_task(&self, task: TaskId) -> Option<TaskId> {
-        let wanted = &self.tasks.get(&task)?.assignment;
+        let own = self.tasks.get(&task)?;
+        let wanted = &own.assignment;
         let already_shares = |old: &TaskEntry| {
             self.tasks.iter().any(|(other, entry)| {
                 let has_started = *other != task && (entry.may_run() || entry.status.run_duration.is_some());
-                has_started
-                    && entry.assignment.service == wanted.service
-                    && entry.assignment.shares_data(&old.assignment)
+                has_started && entry.assignment.service == wanted.service && entry.shares_data(old)
             })
         };
         let conflicts = |entry: &TaskEntry| {
             // Services may share a volume or host path, but a new writer waits for one that is being removed.
             let replaces_writer = entry.desired_state() == DesiredState::Remove
                 && entry.assignment.service != wanted.service
-                && entry.assignment.shares_data(wanted)
+                && entry.shares_data(own)
                 && !already_shares(entry);
             entry.may_run()
                 && (replaces_writer

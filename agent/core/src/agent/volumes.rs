@@ -40,6 +40,7 @@ pub(super) struct VolumeOperations {
     /// The volumes of `to_delete` whose data goes to the trash.
     trash: BTreeMap<String, TrashMetadata>,
     pub standby_images: Vec<swarm_model::ImageRef>,
+    pub idle_images: Vec<swarm_model::ImageRef>,
     deleting: BTreeMap<String, u64>,
     deleted: BTreeMap<String, u64>,
     /// The move states that were last reported in this session, if any.
@@ -136,7 +137,7 @@ impl AgentCore {
         orders: VolumeOrders,
         effects: &mut Vec<Effect>,
     ) {
-        let VolumeOrders { version, moves, deletions, trash, standby_images } = orders;
+        let VolumeOrders { version, moves, deletions, trash, standby_images, idle_images } = orders;
         let verdict = self.volumes.table.record_update(self.node.epoch, None, version);
         if self.accept_update(now, session, verdict, version.epoch, effects) {
             self.node.epoch = version.epoch;
@@ -147,6 +148,7 @@ impl AgentCore {
                 self.operations.push(Operation::PullImages(standby_images.clone()));
             }
             self.volumes.standby_images = standby_images;
+            self.volumes.idle_images = idle_images;
             // Delete now, before a task arrives that mounts a new volume with the same name.
             self.delete_volumes();
         }

@@ -102,6 +102,16 @@ pub enum Event {
         version: u64,
         result: Result<(), String>,
     },
+    /// The host paths that a prepared or adopted task writes to, without symbolic links.
+    PathsResolved {
+        task: TaskId,
+        paths: Vec<std::path::PathBuf>,
+    },
+    /// A copy of its volume freezes the task for at most this long from now. Zero means that it runs again.
+    Frozen {
+        task: TaskId,
+        limit: std::time::Duration,
+    },
     /// The container whose init process has this PID was paused or unpaused, or was found paused.
     PauseChanged {
         task: TaskId,

@@ -40,6 +40,7 @@ pub fn probe_kernel() -> Result<KernelSupport, OpenError> {
         encryption: ClusterEncryption::On,
         encrypted_mss: PROBE_MTU,
         allow_metadata: false,
+        guards_public_addresses: false,
         forwarding_was_off: [true; 2],
         egress_hook: config.use_egress_hook && has_egress_hook()?,
     };

@@ -1,6 +1,6 @@
 //! Resets the connections to lost tasks: those of this node's tasks, of its proxy, and through its published ports.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::os::fd::AsFd;
@@ -75,22 +75,28 @@ impl Losses {
             Activity::Connecting { has_retried } => has_retried && age < MAX_AGE_FOR_ATTEMPTS,
             Activity::Silent(time) => time >= age.saturating_add(delay),
         };
+        let mut netfilter = Socket::open(Subsystem::Netfilter)?;
+        let mut entries = conntrack::translated_connections(&mut netfilter, self.families)?;
         let mut sockets = reset::open_sockets(&mut diagnosis)?;
         sockets.retain(|it| !it.peer.ip().is_loopback() || published.contains_key(&(it.local_port, it.peer)));
-        if sockets.is_empty() {
-            return Ok(());
-        }
         // A task's former address may be a virtual IP by now, so the translation decides.
-        let own = backends(&conntrack::translated_connections(
-            &mut Socket::open(Subsystem::Netfilter)?,
-            self.families,
-        )?);
+        let own = backends(&entries);
+        let mut surviving = BTreeSet::from_iter(sockets.iter().map(|it| (it.local_port, it.peer)));
         sockets.retain(|socket| {
             let key = (socket.local_port, socket.peer);
             let age = self.ages.get(own.get(&key).unwrap_or(socket.peer.ip()));
             published.contains_key(&key) || age.is_some_and(|age| is_stale(socket.activity, *age))
         });
-        reset::abort(&mut diagnosis, &sockets)
+        reset::abort(&mut diagnosis, &sockets)?;
+        // A new connection from the same port would follow the entry to the lost task.
+        for it in &sockets {
+            surviving.remove(&(it.local_port, it.peer));
+        }
+        entries.retain(|it| {
+            self.ages.contains_key(it.reply_source.ip())
+                && !surviving.contains(&(it.original_source.port(), as_ipv4(it.original_destination)))
+        });
+        conntrack::delete_entries(&mut netfilter, &entries).map(drop)
     }
 }
 

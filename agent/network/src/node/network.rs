@@ -71,10 +71,8 @@ impl NodeNetwork {
         let address_plan = AddressPlan::new(config.pool)?;
         address_plan.check_node_index(config.index)?;
         if address_plan.pool().contains(&config.data_address) {
-            return Err(OpenError::DataAddressInPool {
-                address: config.data_address,
-                pool: address_plan.pool(),
-            });
+            let (address, pool) = (config.data_address, address_plan.pool());
+            return Err(OpenError::DataAddressInPool { address, pool });
         }
         let mut route = Socket::open(Subsystem::Route)?;
         let chains = crate::nft::read::base_chains(firewall.socket())?;
@@ -102,6 +100,7 @@ impl NodeNetwork {
             encryption: ClusterEncryption::Off,
             encrypted_mss: encrypted_mtu.saturating_sub(TCP_OVERHEAD),
             allow_metadata: config.allow_metadata,
+            guards_public_addresses: config.guards_public_addresses,
             forwarding_was_off,
             egress_hook: config.use_egress_hook && kernel_probe::has_egress_hook()?,
         };

@@ -129,6 +129,8 @@ pub struct DataPathParams {
     /// The largest TCP segment, in bytes, that passes through the WireGuard tunnels unfragmented.
     pub encrypted_mss: u16,
     pub allow_metadata: bool,
+    /// Whether tasks are also kept from host programs at the public addresses of other nodes.
+    pub guards_public_addresses: bool,
     /// Whether IPv4 and IPv6 forwarding, in that order, were off before this node enabled them.
     pub forwarding_was_off: [bool; 2],
     /// Whether the nftables egress hook sends replies back to their entry node. Otherwise routing rules do.
@@ -456,6 +458,7 @@ fn forward_chain(parameters: &DataPathParams) -> Chain {
         // Hosts may have IPv6 addresses in any range, so all new IPv6 connections of tasks are marked.
         rule().ipv6().iif_group(Equal, TASK_GROUP).ct_state(&[ConntrackState::New]).set_dscp(TASK_DSCP),
     ]);
+    rules.extend(parameters.guards_public_addresses.then(|| new().set_dscp(TASK_DSCP)));
     rules.extend(PRIVATE_RANGES.map(|net| new().destination(net).set_dscp(TASK_DSCP)));
     rules.extend([
         rule().iif(Equal, TUNNEL_INTERFACE).oif_group(Equal, TASK_GROUP).endpoint_in(TARGETS_SET).accept(),

@@ -130,6 +130,23 @@ fn tasks_reach_only_node_ports_that_are_opened_to_them() {
     });
 }
 
+#[test]
+fn tasks_reach_a_second_public_address_of_a_node_unless_it_is_guarded() {
+    let is_reached = |world: &mut TestCluster| {
+        let public = SocketAddrV4::new(Ipv4Addr::new(203, 0, 113, 2), 7000);
+        assert_eq!(world.shell(2, "ip address add 203.0.113.2/32 dev lo"), Some(0));
+        assert_eq!(
+            world.shell(1, &format!("ip route add 203.0.113.2 via {}", world.endpoint(2, 0).ip())),
+            Some(0)
+        );
+        let _program = Server::start(world.hosts.netns_fd(2).unwrap(), "program", 7000);
+        world.at_node(1, || tcp_request(public)).unwrap();
+        world.start_task(1, 0, "one").within(|| tcp_request(public)).is_ok()
+    };
+    with_nodes(2, |world| assert!(is_reached(world)));
+    with_configured_nodes(2, |it| it.guards_public_addresses = true, |world| assert!(!is_reached(world)));
+}
+
 /// Connects to a mock metadata service on the test's router, first from the node and then from a task.
 fn query_mock_metadata(world: &TestCluster, port: u16) -> [io::Result<ServerReply>; 2] {
     let address = Ipv4Addr::new(169, 254, 169, 254);

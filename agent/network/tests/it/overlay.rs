@@ -641,3 +641,29 @@ fn only_the_connections_to_a_lost_task_are_reset() {
         kept.into_iter().for_each(|mut it| it.echo("still open").unwrap());
     });
 }
+
+#[test]
+fn a_reused_source_port_does_not_lead_to_a_lost_task() {
+    with_network(2, |world, net| {
+        let [_lost, _other, client] =
+            [(2, 0), (2, 1), (1, 2)].map(|(node, number)| net.start_task(world, node, number));
+        let connect = || {
+            client
+                .within(|| {
+                    crate::world::connect_from(
+                        SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, 20_000),
+                        task_endpoint(SERVICE),
+                    )
+                })
+                .unwrap()
+        };
+        net.set_backends(world, &[0]);
+        let first = connect();
+        Connection::read_greeting(first.try_clone().unwrap()).unwrap();
+        net.overlay.endpoints.remove(&address(0));
+        net.set_backends(world, &[1]);
+        lose(world, &[(Some(NETWORK_NUMBER), address(0))], 0);
+        drop(first);
+        Connection::read_greeting(connect()).unwrap().echo("another task").unwrap();
+    });
+}

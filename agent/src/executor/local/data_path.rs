@@ -58,6 +58,8 @@ pub struct NetworkOptions {
     pub ports_open_to_tasks: Vec<HostPortNumber>,
     /// Whether containers may access the cloud metadata service.
     pub allow_metadata: bool,
+    /// Whether tasks are also kept from host programs at the public addresses of other nodes.
+    pub guards_public_addresses: bool,
     /// Whether the saved routes include private keys and password hashes.
     pub stores_route_keys: bool,
     /// Whether to use persistent nftables tables (Linux 6.9), which outlive the socket that owns them.
@@ -72,6 +74,7 @@ impl Default for NetworkOptions {
             spare_namespaces: NodeNetworkConfig::DEFAULT_SPARE_NAMESPACES,
             ports_open_to_tasks: Vec::new(),
             allow_metadata: false,
+            guards_public_addresses: false,
             stores_route_keys: false,
             persistent_tables: true,
         }
@@ -235,6 +238,7 @@ fn open_node_network(data_path: &DataPath, addressing: NodeAddressing) -> Result
         spare_namespaces: options.spare_namespaces,
         persistent_tables: options.persistent_tables,
         allow_metadata: options.allow_metadata,
+        guards_public_addresses: options.guards_public_addresses,
         ..NodeNetworkConfig::new(addressing.index, data_path.node.config.engine.data_address)
     };
     config

@@ -1,4 +1,4 @@
-//! Deletes unused images and build cache entries at an operator's request. Works on a full disk.
+//! Deletes unused images and build cache entries. Works on a full disk.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -38,7 +38,7 @@ pub(super) async fn prune(
             name: image.name,
             digest: Some(image.digest).filter(|digest| !digest.is_empty()),
         }));
-        match prune_images(&node, needed, min_unused).await {
+        match prune_images(&node, needed, min_unused, PULL_TIMEOUT).await {
             None => pruned.is_pulling = true,
             Some(Ok(bytes)) => pruned.image_bytes = bytes,
             Some(Err(error)) => pruned.errors.push(format!("cannot delete unused images: {error}")),
@@ -50,13 +50,30 @@ pub(super) async fn prune(
     pruned
 }
 
-/// Returns the freed bytes, or `None` if a pull is still running after [`PULL_TIMEOUT`].
+/// Does not wait for pulls, because one of them may be waiting for this eviction.
+pub(super) async fn evict(
+    node: &LocalNode,
+    builds: Arc<Builds>,
+    min_unused: Duration,
+    needed: BTreeSet<ImageRefKey>,
+) {
+    let cache = run_blocking(move || builds.clear_cache(min_unused, 0)).await.map_err(|it| it.to_string());
+    let images = prune_images(node, needed, min_unused, Duration::ZERO).await.unwrap_or(Ok(0));
+    match cache.and_then(|cache| Ok(cache + images?)) {
+        Ok(0) => {}
+        Ok(bytes) => tracing::info!(bytes, "evicted caches because the disk is filling up"),
+        Err(error) => tracing::warn!(error, "cannot evict caches"),
+    }
+}
+
+/// Returns the freed bytes, or `None` if a pull is still running after `timeout`.
 async fn prune_images(
     node: &LocalNode,
     needed: BTreeSet<ImageRefKey>,
     unused_retention: Duration,
+    timeout: Duration,
 ) -> Option<Result<u64, String>> {
-    let deadline = Instant::now() + PULL_TIMEOUT;
+    let deadline = Instant::now() + timeout;
     loop {
         let runtime = Arc::clone(&node.runtime);
         let layers = run_blocking(move || runtime.layers_in_use()).await;

@@ -67,6 +67,7 @@ any_command! {
     SetBindPaths => deny,
     SetHealthPort => deny,
     SetTrashRetention => deny,
+    SetImageRetention => deny,
     SetDockerSettings => deny,
     SetProxy => deny,
     SetPrivileges => deny,

@@ -92,6 +92,7 @@ impl Command for Box<CreateCluster> {
             bind_paths: Vec::new(),
             health_port: 0,
             trash_retention: None,
+            image_retention: 0,
             alert_webhook: None,
             alert_format: swarm_model::AlertFormat::Json,
             announced_problems: [].into(),

@@ -4,11 +4,11 @@ mod scope;
 
 use std::sync::Arc;
 
-use swarm_model::{Image, PullSource, Service, SpecError, check_service_name};
+use swarm_model::{Image, PullSource, Service, ServiceSpec, SpecError, SystemFields, check_service_name};
 
 use super::{Admission, AdmissionDecision, Command, CommandSubject, MAX_IMAGES};
 use crate::store::Action;
-use crate::views::{ApiError, lookup};
+use crate::views::{ApiError, ClusterView, lookup};
 
 const MAX_LISTED_SERVICES: usize = 5;
 /// The recorded image names and error of a failed build are each truncated to this many characters.
@@ -24,6 +24,7 @@ impl Command for PutImage {
     fn admit(self, admission: &mut Admission<'_>) -> Result<AdmissionDecision, ApiError> {
         let Self(mut image) = self;
         admission.require_cluster()?;
+        image.other_platforms.retain(|_| admission.store.state_format() >= Image::INDEX_FORMAT);
         image.stack.take_if(|_| admission.store.state_format() < 14);
         image
             .stack
@@ -48,6 +49,7 @@ impl Command for PutImage {
         let existing = admission.store.image(&image.name);
         let is_same = |it: &Arc<Image>| {
             (&it.digest, &it.platform, &it.stack) == (&image.digest, &image.platform, &image.stack)
+                && it.other_platforms == image.other_platforms
                 && (image.is_private || !it.is_private)
         };
         if existing.is_some_and(is_same) {
@@ -102,6 +104,29 @@ impl Command for RecordFailedBuild {
             Action::RecordFailedBuild { names, reason },
             CommandSubject::Nothing,
         ))
+    }
+}
+
+impl Admission<'_> {
+    /// A new image comes with all its platforms. A deployment narrows them itself, because it compares the specs first.
+    pub(super) fn narrow_platforms(&self, spec: &mut Arc<ServiceSpec>, current: Option<&Service>) {
+        let is_new = current.is_none_or(|it| it.spec.task.container.image != spec.task.container.image);
+        if is_new && !self.is_stack_part && spec.labels.requested_platform().is_some() {
+            self.store.apply_platform(Arc::make_mut(spec));
+        }
+    }
+}
+
+/// See [`swarm_model::Cluster::image_retention`].
+#[derive(Debug, Clone)]
+pub struct SetImageRetention(pub u32);
+
+impl Command for SetImageRetention {
+    type Response = ClusterView;
+    const NEEDS_DISK_SPACE: bool = false;
+
+    fn admit(self, admission: &mut Admission<'_>) -> Result<AdmissionDecision, ApiError> {
+        admission.propose_cluster_change(Action::SetImageRetention { tags: self.0 })
     }
 }
 

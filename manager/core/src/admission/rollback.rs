@@ -9,7 +9,7 @@ use swarm_model::{
 use super::data_rule::rollback::kept_storage_warnings;
 use super::ports::assign_ports;
 use super::proxy_ports::takes_proxy_node;
-use super::service::{check_version, propose_update};
+use super::service::{UpdateService, check_version, propose_update};
 use super::{
     Admission, AdmissionDecision, AdmittedCommand, Command, CommandSubject, PendingClaims, StorageInUse,
     route_access, routes,
@@ -32,6 +32,11 @@ impl Command for RollbackService {
     fn admit(self, admission: &mut Admission<'_>) -> Result<AdmissionDecision, ApiError> {
         let service = lookup::service(admission.store, &self.service)?;
         check_version(service, self.version)?;
+        if let Some(spec) = overwritten_job_spec(service).filter(|_| self.to_revision.is_none()) {
+            let update =
+                UpdateService { service: self.service, version: self.version, spec, all_at_once: false };
+            return update.admit(admission);
+        }
         let to = rollback_target(service, self.to_revision)?;
         if self.to_revision.is_none() {
             check_revision_worked(admission.store, service, to)?;
@@ -84,8 +89,9 @@ impl Command for RollbackService {
 impl RollbackService {
     /// The spec that a rollback without a revision would restore.
     pub fn previous_spec(service: &Service) -> Option<Arc<ServiceSpec>> {
-        let spec = service.revisions.get(&rollback_target(service, None).ok()?)?;
-        Some(restored_spec(service, spec))
+        overwritten_job_spec(service).or_else(|| {
+            Some(restored_spec(service, service.revisions.get(&rollback_target(service, None).ok()?)?))
+        })
     }
 
     /// The changes since the previous kept revision, limited to the settings that a rollback restores.
@@ -97,6 +103,13 @@ impl RollbackService {
             _ => Vec::new(),
         }
     }
+}
+
+/// Returns the job's spec before its last change, if that change got no revision. A revision would have run the job.
+pub(super) fn overwritten_job_spec(service: &Service) -> Option<Arc<ServiceSpec>> {
+    let before = restored_spec(service, service.replaced_spec.as_ref().filter(|it| it.mode.is_job())?);
+    let docker_as_sent = service.spec.docker_as_sent.clone();
+    (ServiceSpec { docker_as_sent, ..(*before).clone() } != *service.spec).then_some(before)
 }
 
 /// Returns the requested revision, or else the revision that the last update started from, which is known to have

@@ -65,6 +65,7 @@ impl Command for CreateService {
         admission.pin_file_versions(&mut spec)?;
         admission.drop_implied_privilege_option(&mut spec);
         admission.choose_docker_api(&mut spec);
+        admission.narrow_platforms(&mut spec, None);
         admission.check_host_access(&spec, None)?;
         check_follow_tag(&spec, None)?;
         admission.check_spec_limits(&spec, None)?;
@@ -143,6 +144,7 @@ impl Command for UpdateService {
         autoscale::clamp_replicas(&mut spec, Some(&service.spec))?;
         admission.forget_removed_slots(&mut spec, service);
         admission.choose_docker_api(&mut spec);
+        admission.narrow_platforms(&mut spec, Some(service));
         admission.check_host_access(&spec, Some(service))?;
         check_follow_tag(&spec, Some(&service.spec))?;
         admission.check_spec_limits(&spec, Some(&service.spec))?;

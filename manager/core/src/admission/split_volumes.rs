@@ -4,7 +4,6 @@ use swarm_model::{Node, NodeId, ServiceSpec};
 
 use super::Admission;
 use crate::placement::MovePlanner;
-use crate::scheduler::supports_platform;
 use crate::views::ApiError;
 use crate::views::wording::node_name;
 
@@ -58,7 +57,7 @@ impl Admission<'_> {
         let placement = &spec.task.placement;
         let eligible = self.store.nodes().filter(|node| {
             placement.constraints.iter().all(|it| it.matches(node))
-                && supports_platform(&placement.platforms, &node.engine.platform)
+                && node.engine.platform.is_among(&placement.platforms)
         });
         let (with_data, others): (Vec<_>, Vec<_>) =
             eligible.partition(|node| owners.iter().any(|(_, owner)| *owner == node.id));

@@ -164,6 +164,7 @@ impl Leader {
             AgentMessage::Volumes(volumes) => {
                 self.planner.on_volume_report(self.observed.volumes.has_new_epochs(node, &volumes), store);
                 self.observed.volumes.record_volumes(node, volumes, store);
+                self.observed.volumes.stop_outdated_writers(node, store);
             }
             AgentMessage::VolumesDeleted(volumes) => self.observed.volumes.record_deleted(node, volumes),
             AgentMessage::Moves(moves) => self.observed.volumes.record_moves(node, moves, cx.now),

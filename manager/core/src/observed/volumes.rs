@@ -28,6 +28,9 @@ pub(crate) struct ObservedVolumes {
     copied_at: BTreeMap<(NodeId, MoveKey), Timestamp>,
     /// The volume instructions last sent to each node. `order_number` is their version counter.
     pub sent_orders: BTreeMap<NodeId, VolumeOrders>,
+    /// Cached, because the orders are built on every event while a volume moves.
+    pub idle_images: BTreeMap<NodeId, Vec<swarm_model::ImageRef>>,
+    pub idle_images_at: Option<Timestamp>,
     pub order_number: u64,
     /// The volume copies that nodes reported as deleted, as (node, volume name, ownership epoch).
     deleted_copies: BTreeSet<(NodeId, String, u64)>,
@@ -39,6 +42,8 @@ pub(crate) struct ObservedVolumes {
     discovered_copies: BTreeSet<(NodeId, String)>,
     /// The tasks that have started on storage that is still marked as unwritten.
     pub first_starts: BTreeSet<TaskId>,
+    /// The tasks that run on a volume of which another node has newer data.
+    outdated_writers: BTreeSet<TaskId>,
     /// Whether to search again for volumes that must move because their node is drained together with its data.
     pub drain_check_due: bool,
     /// For each volume that lacks a standby copy, the reason why no node can hold the copy.
@@ -84,11 +89,26 @@ impl ObservedVolumes {
     pub fn node_with_newer_copy(&self, volume: &Volume) -> Option<NodeId> {
         let epoch = |node: NodeId| self.nodes.get(&node)?.epochs.get(&volume.name).copied();
         let current = volume.owner.node.and_then(epoch).unwrap_or(0).max(volume.owner.epoch);
-        let others = volume.nodes.iter().chain(volume.copies.keys());
+        let discovered = self.discovered_copies.iter().filter(|it| it.1 == volume.name).map(|it| &it.0);
+        let others = volume.nodes.iter().chain(volume.copies.keys()).chain(discovered);
         let (newest, node) = others.filter_map(|node| Some((epoch(*node)?, *node))).max()?;
         let is_outdated = newest > current && volume.scope == VolumeScope::Single && !volume.removed;
         (is_outdated && !volume.owner.node.is_some_and(|owner| self.lacks_volume(owner, &volume.name)))
             .then_some(node)
+    }
+
+    /// Call this after a report of `node`. The writes of such tasks would be lost once the newer copy is adopted.
+    pub fn stop_outdated_writers(&mut self, node: NodeId, store: &Store) {
+        let reported = self
+            .nodes
+            .get(&node)
+            .into_iter()
+            .flat_map(|it| it.epochs.keys())
+            .filter_map(|it| store.volume(it));
+        let outdated = reported.filter(|it| self.node_with_newer_copy(it).is_some());
+        let writers =
+            outdated.filter_map(|it| Some(store.writers_on(it.owner.node?, vec![&it.name]))).flatten();
+        self.outdated_writers.extend(Vec::from_iter(writers.map(|it| it.id)));
     }
 
     /// Like [`Self::node_with_newer_copy`], for all per-replica volumes. Returns the node by volume name.
@@ -265,6 +285,12 @@ impl ObservedVolumes {
             .map(|(node, volume, epoch)| Action::ForgetCopy { volume, node, epoch })
             .chain(found.map(|(node, volume)| Action::RecordCopy { volume, node }))
             .chain(self.first_starts.iter().map(|task| Action::RecordStart { task: *task }))
+            .chain(
+                self.outdated_writers.iter().map(|task| Action::SetDesired {
+                    task: *task,
+                    desired: swarm_model::DesiredState::Shutdown,
+                }),
+            )
     }
 
     /// Clears the pending copy changes. If the proposal is lost, the nodes report them again.
@@ -272,6 +298,7 @@ impl ObservedVolumes {
         self.deleted_copies.clear();
         self.discovered_copies.clear();
         self.first_starts.clear();
+        self.outdated_writers.clear();
     }
 
     pub fn forget_node(&mut self, node: NodeId) {

@@ -107,3 +107,28 @@ pub(super) fn error_notices<'a>(
         )
     })
 }
+
+/// The proxy is not a member of any network. Encrypting its traffic needs a WireGuard port between all nodes.
+pub(super) fn plaintext_notice(view: &LeaderView<'_>, now: Timestamp) -> Option<Problem> {
+    let store = view.store;
+    let is_encrypted = |name: &String| store.network_by_name(name).is_some_and(|it| it.spec.encrypted);
+    store
+        .cluster()
+        .filter(|it| it.encryption == swarm_model::ClusterEncryption::Off && store.nodes().len() > 1)?;
+    let service = store.services().find(|it| {
+        it.spec.has_route_backends() && it.spec.task.container.networks.keys().any(is_encrypted)
+    })?;
+    let cause = format!(
+        "requests to the routes of {} cross nodes unencrypted, although it uses an encrypted network",
+        service.spec.name
+    );
+    let remedy = Remedy::on_any_host("swarmctl cluster update --encrypt-networks true");
+    let notice = Problem::new(
+        "unencrypted routes".to_owned(),
+        Subject::service(service.id, &service.spec.name),
+        "routes are not encrypted",
+        now,
+        cause,
+    );
+    Some(Problem { is_warning: true, remedies: vec![remedy], ..notice })
+}

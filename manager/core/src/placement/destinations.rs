@@ -10,7 +10,6 @@ use swarm_model::{
 
 use super::host_ports;
 use crate::observed::volumes::ObservedVolumes;
-use crate::scheduler::supports_platform;
 use crate::store::{CopyGroup, Store};
 
 mod restores;
@@ -234,7 +233,7 @@ impl<'a> MovePlanner<'a> {
                     "service {name} cannot run on {hostname}: the node has no device {device}"
                 ));
             }
-            if !supports_platform(&placement.platforms, &to.engine.platform) {
+            if !to.engine.platform.is_among(&placement.platforms) {
                 return Err(format!(
                     "the image of service {name} does not support the platform of {hostname}"
                 ));

@@ -52,6 +52,8 @@ any_query! {
     ListImages,
     GetImage,
     GetImageRoots,
+    GetBuildPlatforms,
+    CountSurplusImages,
     GetNodeImages,
     GetNodeRegistries,
     GetImageUse,
@@ -124,6 +126,7 @@ impl AnyQuery {
                 | Self::ListStacks(_)
                 | Self::GetStack(_)
                 | Self::GetCapacity(_)
+                | Self::GetBuildPlatforms(_)
                 | Self::GetOverview(_)
                 | Self::Explain(_)
         )
@@ -160,6 +163,8 @@ pub enum AnyResponse {
     /// Image digests or registry domains.
     Strings(Vec<String>),
     ImageUse(ImageUse),
+    BuildPlatforms(crate::store::BuildPlatforms),
+    Count(usize),
     File(FileView),
     Files(Vec<FileView>),
     Volume(VolumeView),

@@ -178,3 +178,34 @@ impl Query for ListOutdatedBuilders {
         Ok(outdated.map(|node| node.id.to_string()).collect())
     }
 }
+
+/// The platforms for an image of these services.
+#[derive(Debug, Clone)]
+pub struct GetBuildPlatforms(pub Vec<ServiceSpec>);
+
+impl Query for GetBuildPlatforms {
+    type Response = crate::store::BuildPlatforms;
+
+    fn execute(self, input: &QueryInput<'_>) -> Result<Self::Response, ApiError> {
+        let mut plan = input.store.build_platforms(&self.0);
+        // An older format records only one platform per image.
+        if input.store.state_format() < Image::INDEX_FORMAT && plan.required.len() + plan.optional.len() > 1 {
+            (plan.required, plan.optional) =
+                (plan.required.pop_first().into_iter().collect(), BTreeSet::new());
+        }
+        Ok(plan)
+    }
+}
+
+/// The number of tags that this retention would remove. It is 0 if the cluster has a retention.
+#[derive(Debug, Clone)]
+pub struct CountSurplusImages(pub u32);
+
+impl Query for CountSurplusImages {
+    type Response = usize;
+
+    fn execute(self, input: &QueryInput<'_>) -> Result<usize, ApiError> {
+        let is_unset = input.store.cluster().is_some_and(|it| it.image_retention == 0);
+        Ok(if is_unset { input.store.surplus_images(self.0).len() } else { 0 })
+    }
+}

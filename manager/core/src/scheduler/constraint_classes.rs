@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use swarm_model::{Node, Placement, Platform, SpreadBy};
+use swarm_model::{Node, Placement, SpreadBy};
 
 use super::hash_map::LookupMap;
 use super::nodes::{NodeSlot, NodeTable};
@@ -41,17 +41,8 @@ pub(super) struct SpreadGroup {
 /// Whether a node meets the constraints, platforms and devices of `placement`. Free resources are ignored.
 pub(crate) fn matches_placement(placement: &Placement, node: &Node) -> bool {
     placement.constraints.iter().all(|constraint| constraint.matches(node))
-        && supports_platform(&placement.platforms, &node.engine.platform)
+        && node.engine.platform.is_among(&placement.platforms)
         && placement.devices.iter().all(|device| node.engine.devices.contains(device))
-}
-
-/// Whether an image for `platforms` runs on platform `actual`. An empty list or an empty field matches anything.
-pub(crate) fn supports_platform(platforms: &[Platform], actual: &Platform) -> bool {
-    let same_os = |os: &str| os.is_empty() || os.eq_ignore_ascii_case(&actual.os);
-    let same_arch = |arch: &str| {
-        arch.is_empty() || Platform::canonical_arch(arch) == Platform::canonical_arch(&actual.arch)
-    };
-    platforms.is_empty() || platforms.iter().any(|wanted| same_os(&wanted.os) && same_arch(&wanted.arch))
 }
 
 /// Returns the node's value for a spread label, or the empty string if the node lacks the label.

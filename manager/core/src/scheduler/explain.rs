@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use swarm_model::{Availability, Constraint, Node, NodeId, NodeState, Placement, Resources};
 
 use super::PlacementRequest;
-use super::constraint_classes::supports_platform;
 use super::nodes::{NodeEntry, NodeSlot, NodeTable};
 use super::rejection::{ClosestNode, Exclusion, ExclusionCause, NearMiss, PlacementRejection};
 use super::suggestions::PlacementFix;
@@ -62,7 +61,7 @@ pub(super) fn eviction_cause(host: &NodeEntry, placement: &Placement) -> Option<
     }
     let broken = placement.constraints.iter().find(|constraint| !constraint.matches(node));
     let platform = || {
-        (!supports_platform(&placement.platforms, &node.engine.platform))
+        (!node.engine.platform.is_among(&placement.platforms))
             .then(|| ExclusionCause::Platform(placement.platforms.clone()))
     };
     let device = || missing_devices(placement, node).next();
@@ -116,7 +115,7 @@ pub(super) fn failed_filters(
     );
     let broken = placement.constraints.iter().filter(|constraint| !constraint.matches(node));
     causes.extend(broken.cloned().map(ExclusionCause::Constraint));
-    if !supports_platform(&placement.platforms, &node.engine.platform) {
+    if !node.engine.platform.is_among(&placement.platforms) {
         causes.push(ExclusionCause::Platform(placement.platforms.clone()));
     }
     causes.extend(missing_devices(placement, node));

@@ -55,7 +55,7 @@ pub use request::{NodeStatus, PlacedTask, PlacementPlan, PlacementRequest};
 use task_locations::{TaskCounts, TaskLocations};
 use waiting::WaitingRequests;
 
-pub(crate) use constraint_classes::{matches_placement, spread_value, supports_platform};
+pub(crate) use constraint_classes::{matches_placement, spread_value};
 pub use rejection::{ClosestNode, Exclusion, ExclusionCause, NearMiss, PlacementRejection};
 pub(crate) use suggestions::size_argument;
 pub use suggestions::{PlacementFix, SettingChange};

@@ -466,6 +466,9 @@ pub(crate) enum Action {
     SetTrashRetention {
         retention: Duration,
     },
+    SetImageRetention {
+        tags: u32,
+    },
     /// Records that the first container of a service or volume has started, so that its node has data from now on.
     RecordStart {
         task: TaskId,

@@ -187,6 +187,7 @@ impl Store {
             Action::SetBindPaths { paths } => {
                 self.update_cluster(stamp, |cluster| cluster.bind_paths = paths)
             }
+            Action::SetImageRetention { tags } => self.update_cluster(stamp, |it| it.image_retention = tags),
             Action::SetTrashRetention { retention } => {
                 self.update_cluster(stamp, |cluster| cluster.trash_retention = Some(retention))
             }

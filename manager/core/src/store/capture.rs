@@ -124,6 +124,9 @@ impl StateCapture {
                 .map(|it| it.name.clone())
                 .collect(),
             missing_images,
+            image_platforms: specs()
+                .map(|it| (it.task.container.image.name.clone(), it.task.placement.platforms.clone()))
+                .collect(),
         }
     }
 

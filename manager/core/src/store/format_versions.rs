@@ -52,7 +52,8 @@
 //!   verifications of backups; nodes whose MTU is too small for IPv6; failed volume operations; empty entrypoints
 //!   and unset variables, which clients omit in older formats (`empty_values` in the model).
 //! - 16: the conversion of transient mounts; expected ports and second tries; groups of warm volumes; DNS names;
-//!   dead disks; restores on the leader; verified volumes; held jobs; the images that a cluster backup lacks.
+//!   dead disks; restores on the leader; verified volumes; held jobs; the images that a cluster backup lacks;
+//!   images with several platforms; the retention of tags.
 
 #[macro_use]
 mod macros;
@@ -115,6 +116,7 @@ enums! {
         #[since(3, "cluster update --bind-path-add and --bind-path-rm")] SetBindPaths { paths },
         #[since(9, "cluster update --health-port")] SetHealthPort { port },
         #[since(15, "cluster update --trash-retention")] SetTrashRetention { retention },
+        #[since(16, "cluster update --image-retention")] SetImageRetention { tags },
         #[since(14, "the proxy settings of cluster update")] SetProxy { settings },
         #[since(14, "these settings of docker swarm")] SetDockerSettings { settings },
         #[since(14, "cluster backup --every")] SetClusterBackups { schedule },
@@ -458,6 +460,7 @@ structs! {
         #[since(3, "paths that deployers may mount")] bind_paths,
         #[since(9, "cluster update --health-port")] health_port,
         #[since(15, "cluster update --trash-retention")] trash_retention,
+        #[since(16, "cluster update --image-retention")] image_retention,
         #[since(10, "cluster init --data-path-port")] data_port,
         #[since(10, "cluster update --renew-network-keys")] tunnel_keys_since,
         #[since(10, "cluster update --encrypt-networks")] encryption,
@@ -520,7 +523,8 @@ structs! {
     Image {
         name, version, created_at, digest, manifest_bytes, total_bytes, platform,
         #[since(14, "")] stack,
-        #[since(14, "scoped operators")] is_private
+        #[since(14, "scoped operators")] is_private,
+        #[since(16, "")] other_platforms
     }
     Volume {
         #[since(9, "a dot in a volume's name", has_dots)] name,

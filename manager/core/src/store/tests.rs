@@ -37,6 +37,7 @@ pub(crate) fn cluster() -> Cluster {
         bind_paths: Vec::new(),
         health_port: 0,
         trash_retention: None,
+        image_retention: 0,
         alert_webhook: None,
         alert_format: swarm_model::AlertFormat::Json,
         announced_problems: [].into(),

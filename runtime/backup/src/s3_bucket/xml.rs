@@ -44,6 +44,18 @@ pub(super) fn parse_page(body: &str) -> io::Result<Page> {
     Ok(Page { objects, continuation_token: next.map(str::to_owned) })
 }
 
+/// Whether a lifecycle configuration deletes the noncurrent versions of all objects below `prefix`.
+pub(super) fn expires_old_versions(body: &str, prefix: &str) -> bool {
+    let Ok(document) = Document::parse(body) else { return false };
+    document.root_element().children().any(|rule| {
+        let find = |name: &str| rule.descendants().find(|it| it.tag_name().name() == name);
+        child_text(rule, "Status") == Some("Enabled")
+            && find("NoncurrentDays").and(find("NoncurrentVersionExpiration")).is_some()
+            && ["Tag", "ObjectSizeLessThan", "NewerNoncurrentVersions"].iter().all(|it| find(it).is_none())
+            && prefix.starts_with(find("Prefix").and_then(|it| it.text()).unwrap_or_default())
+    })
+}
+
 pub(super) fn parse_upload_id(body: &str) -> io::Result<String> {
     let document = parse(body, "InitiateMultipartUpload")?;
     required_child_text(document.root_element(), "UploadId").map(str::to_owned)
@@ -88,4 +100,25 @@ fn required_child_text<'a>(parent: Node<'a, '_>, name: &str) -> io::Result<&'a s
 
 fn invalid_response(reason: impl std::fmt::Display) -> io::Error {
     io::Error::other(format!("invalid S3 response: {reason}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_enabled_rule_for_the_whole_location_expires_its_old_versions() {
+        let rule = "<LifecycleConfiguration><Rule><Status>Enabled</Status><Filter><Prefix>a/</Prefix></Filter><NoncurrentVersionExpiration>\
+            <NoncurrentDays>7</NoncurrentDays></NoncurrentVersionExpiration></Rule></LifecycleConfiguration>";
+        for (from, to, expected) in [
+            ("", "", true),
+            ("a/", "", true),
+            ("a/", "b/", false),
+            ("Enabled", "Disabled", false),
+            ("Expiration", "Transition", false),
+            ("Prefix", "Tag", false),
+        ] {
+            assert_eq!(expires_old_versions(&rule.replace(from, to), "a/data/"), expected, "{to}");
+        }
+    }
 }

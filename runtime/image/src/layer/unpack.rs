@@ -14,7 +14,7 @@ use super::frame_index::{FrameIndex, IndexBuilder};
 use super::path::{EntryPath, NameKind};
 use crate::compression::{Decompressor, InflateLimits};
 use crate::digest::Hasher;
-use crate::disk_space::FreeSpaceGuard;
+use crate::eviction::FreeSpaceGuard;
 use crate::manifest::Layer;
 use crate::store::StoreError;
 use crate::tarball::{EntryKind, TarEntry, TarReader};

@@ -9,7 +9,7 @@ use rustix::fs::{AtFlags, CWD, Mode, OFlags};
 use super::{ContentStore, StoreError, sync_dir};
 use crate::Digest;
 use crate::digest::Hasher;
-use crate::disk_space::FreeSpaceGuard;
+use crate::eviction::FreeSpaceGuard;
 use crate::store::IngestOutcome;
 
 /// Creates a temporary file in the store's directory. It is deleted on close unless it was linked.

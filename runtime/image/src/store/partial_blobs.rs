@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use super::blob_writer::create_unnamed_file;
 use super::{ContentStore, IngestError, IngestOutcome, MAX_BLOB_BYTES, StagedBlob, StoreError};
 use crate::digest::Hasher;
-use crate::disk_space::FreeSpaceGuard;
+use crate::eviction::FreeSpaceGuard;
 use crate::{Descriptor, Digest};
 
 const READ_BUFFER_BYTES: usize = 1 << 20;

@@ -49,11 +49,7 @@ pub static KEY_RULES: &[KeyRule<Build>] = &[
     supported("secrets", |it, node| { it.unresolved_secrets = node.list().iter().map(secret_reference).collect(); Ok(()) }),
     supported("ssh", |it, node| { it.ssh_agents = read_strings(node).iter().map(|text| ssh_agent(text)).collect(); Ok(()) }),
     supported("no_cache", |it, node| { it.no_cache = node.value == Value::Bool(true); Ok(()) }),
-    with_details("only one platform can be listed", supported("platforms", |it, node| match &read_strings(node)[..] {
-        [] => Ok(()),
-        [only] => { it.platform.clone_from(only); Ok(()) }
-        _ => Err(node.error("lists several platforms, but multi-platform builds are not supported").advice("list only the platform of the nodes")),
-    })),
+    with_details("each is built on a node of that platform", supported("platforms", |it, node| { it.platform = read_strings(node).join(","); Ok(()) })),
     approximated("no_cache_filter", "ignored; use no_cache to disable the build cache for all stages", |_, _| Ok(true)),
     approximated("cache_from", "ignored; builds use the local cache of the build node", |_, _| Ok(true)),
     approximated("cache_to", "ignored; builds use the local cache of the build node", |_, _| Ok(true)),

@@ -2,8 +2,8 @@
 
 use swarm_model::{
     Command, Constraint, Device, EndpointMode, FailureAction, FileKind, GenericDemand, HealthCheck,
-    HealthTest, Hook, LogDriver, Platform, RestartCondition, ServiceMode, SpreadBy, Ulimit, UpdateOrder,
-    UpdatePolicy, empty_values, split_device_name,
+    HealthTest, Hook, LogDriver, Platform, RestartCondition, ServiceMode, SpreadBy, SystemFields, Ulimit,
+    UpdateOrder, UpdatePolicy, empty_values, split_device_name,
 };
 
 use super::draft::{
@@ -29,7 +29,7 @@ pub static KEY_RULES: &[KeyRule<ServiceDraft>] = &[
     with_details("see the `services.*.build` table", no_op("build")),
     approximated("pull_policy", "ignored; tags are resolved at deployment (see --pull), so all nodes run the same image", |_, _| Ok(true)),
     approximated("pull_refresh_after", "ignored; tags are resolved at deployment (see --pull)", |_, _| Ok(true)),
-    supported("platform", |it, node| { it.task().placement.platforms = vec![parse_platform(node)?]; Ok(()) }),
+    supported("platform", |it, node| { it.service.spec.labels.set_requested_platform(Some(parse_platform(node)?)); Ok(()) }),
     supported("entrypoint", |it, node| { it.container().entrypoint = entrypoint(node); Ok(()) }),
     supported("command", |it, node| { it.container().args = read_strings(node); Ok(()) }),
     with_details("Docker Swarm's node, service and task templates are expanded, e.g. {{.Node.Hostname}}", supported("environment", |it, node| { it.container().env = environment(node); Ok(()) })),

@@ -34,6 +34,14 @@ pub async fn rebuild(args: &RebuildArgs) -> Result<()> {
     forecast::print(&backup, args.hold_jobs)?;
     backup.check_layers()?;
     let hosts = Host::probe_all(&args.new.hosts, args.new.install.accept_new_host_keys).await?;
+    let platforms = Vec::from_iter(
+        hosts.iter().filter_map(|it| swarm_model::Platform::parse(&format!("linux/{}", it.platform.arch))),
+    );
+    backup
+        .contents
+        .iter()
+        .flat_map(|it| forecast::platform_warnings(it, &platforms))
+        .for_each(|it| eprintln!("warning: {it}"));
     let running = running_daemons(&hosts).await?;
     check_blank(&hosts, &running, &state.cluster_id).await?;
     if args.dry_run {

@@ -107,7 +107,13 @@ pub fn import_request(spec: &v1::StackSpec, volume: &str, existing: &Volumes) ->
     let mut planned = spec.volumes.iter().filter(|it| together.contains(it.name.as_str()));
     let of_host_path = planned.find_map(|it| Some(&it.directory.as_ref()?.node_id));
     let node = owners.filter(|node| !node.is_empty()).min().or(of_host_path).cloned().unwrap_or_default();
-    v1::ImportVolume { name: volume.to_owned(), node, constraints, ..Default::default() }
+    let users = spec
+        .services
+        .iter()
+        .filter(|it| node.is_empty() && it.volume_mounts().any(|it| together.contains(it.1)))
+        .cloned()
+        .collect();
+    v1::ImportVolume { name: volume.to_owned(), node, constraints, users, ..Default::default() }
 }
 
 /// Whether an interrupted upload left this empty volume with the digest of older content. Labels are immutable.
@@ -159,10 +165,7 @@ fn co_mounted_volumes<'a>(spec: &'a v1::StackSpec, volume: &'a str) -> (BTreeSet
                 let primary = spec.services.iter().find(|service| service.name == primary);
                 let primary = primary.and_then(|service| service.task.as_ref()?.placement.as_ref());
                 let placement = task.placement.iter().chain(primary);
-                constraints.extend(placement.clone().flat_map(|placement| placement.constraints.clone()));
-                let platforms = placement.flat_map(|placement| &placement.platforms);
-                constraints
-                    .extend(platforms.map(|platform| format!("node.platform.arch=={}", platform.arch)));
+                constraints.extend(placement.flat_map(|placement| placement.constraints.clone()));
             }
         }
         if volumes.len() == before {

@@ -270,6 +270,7 @@ impl World {
             total_bytes: 1,
             platform: Platform { os: "linux".to_owned(), arch: "amd64".to_owned() },
             stack: None,
+            other_platforms: Vec::new(),
             is_private: false,
         };
         self.send_command(PutImage(image));

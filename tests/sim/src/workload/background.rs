@@ -48,7 +48,9 @@ impl World {
                 let digest = Some(format!("sha256:{:064}", self.workload.ticks));
                 WorkResult::TagMoved { image: ImageRef { digest, ..image.clone() }, platforms: Vec::new() }
             }
-            Work::ResolveTag { .. } | Work::Restore { .. } | Work::Adopt { .. } => WorkResult::Done,
+            Work::ResolveTag { .. } | Work::Restore { .. } | Work::Adopt { .. } | Work::PruneImages(_) => {
+                WorkResult::Done
+            }
             Work::SendAlerts(batch) => {
                 let firing = batch.alerts.iter().filter(|it| matches!(it, Alert::Firing(_))).map(|alert| {
                     (

@@ -81,6 +81,7 @@ commands! {
     SetCertificateLife => drawn!(Settings, |it| SetCertificateLife { life: it.hours(), for_testing: false }),
     SetBindPaths => drawn!(Settings, |it| SetBindPaths { add: vec![it.path()], remove: Vec::new() }),
     SetHealthPort => drawn!(Settings, |it| SetHealthPort(it.pick([0, 7_100]))),
+    SetImageRetention => drawn!(Settings, |it| SetImageRetention(it.pick([0, 1]))),
     SetTrashRetention => drawn!(Settings, |it| SetTrashRetention(it.hours() * it.pick([0, 1]))),
     SetDockerSettings => drawn!(Settings, |it| SetDockerSettings(it.docker_settings())),
     SetProxy => drawn!(Settings, |it| it.set_proxy()),

@@ -124,6 +124,7 @@ impl<'a> Draw<'a> {
             total_bytes: 1,
             platform: specs::engine(0).platform,
             stack: Some(self.site.to_owned()),
+            other_platforms: Vec::new(),
             is_private: false,
         }
     }

@@ -57,6 +57,7 @@ fn record_fixture() -> String {
         total_bytes: 70,
         platform: Platform { os: "linux".to_owned(), arch: "amd64".to_owned() },
         stack: None,
+        other_platforms: Vec::new(),
         is_private: false,
     };
     world.command(PutImage(image)).expect("it is done");

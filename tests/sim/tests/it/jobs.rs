@@ -192,3 +192,61 @@ fn schedule_without_a_future_date_is_rejected() {
     let cause = std::error::Error::source(&refused).map(ToString::to_string).unwrap_or_default();
     assert!(cause.contains("matches no future date"), "{cause}");
 }
+
+#[test]
+fn slots_that_are_added_to_a_scheduled_job_wait_for_its_next_run() {
+    let mut world = TestWorld::with_agents(48, 1, 1);
+    let spec = scheduled(OverlapPolicy::Skip);
+    world.create(&spec);
+    world.run_for(minutes(2));
+    complete_tasks(&mut world);
+    world.update(ServiceSpec { mode: replicated(3, 0).mode, ..spec }.into());
+    world.run_for(minutes(2));
+    assert_eq!(world.tasks("job").len(), 1);
+    assert_eq!(crate::overview::overview(&mut world).problems, []);
+    world.run_for(minutes(3));
+    assert_eq!(complete_tasks(&mut world), 3);
+}
+
+#[test]
+fn a_rollback_of_a_jobs_label_keeps_its_image_and_runs_nothing() {
+    let mut world = TestWorld::with_agents(49, 1, 1);
+    world.create(&replicated(1, 0));
+    complete_tasks(&mut world);
+    let second = world.update(specs::with_image(&replicated(1, 0), "2")).service.spec.clone();
+    complete_tasks(&mut world);
+    world.update(
+        ServiceSpec { labels: [("team".to_owned(), "a".to_owned())].into(), ..(*second).clone() }.into(),
+    );
+    assert_eq!(world.roll_back("job", None).unwrap().service.spec, second);
+    assert_eq!(complete_tasks(&mut world), 0);
+}
+
+#[test]
+fn a_job_does_not_wait_for_a_service_that_a_stack_rollback_has_removed() {
+    let mut world = TestWorld::with_agents(50, 1, 1);
+    let (first, cache) = (replicated(1, 0), specs::service("cache", 1));
+    let mut second = (*specs::with_image(&first, "2")).clone();
+    second
+        .depends_on
+        .insert("cache".to_owned(), specs::dependency(swarm_model::DependencyCondition::Started));
+    for services in [&[&first][..], &[&second, &cache]] {
+        world.command(specs::deploy_request(&specs::stack("shop", services))).unwrap();
+        assert_eq!(complete_tasks(&mut world), 1);
+        world.run_for(minutes(1));
+    }
+    let rollback = swarm_manager_core::api::RollbackStack {
+        name: "shop".to_owned(),
+        to_revision: None,
+        version: None,
+        dry_run: false,
+        keep_failed: false,
+    };
+    world.command(rollback).unwrap();
+    world.run_for(minutes(10));
+    let mut kept = (*world.service("job").service.spec).clone();
+    assert_eq!(kept.depends_on, second.depends_on);
+    kept.task.force_update += 1;
+    world.update(kept.into());
+    assert_eq!(complete_tasks(&mut world), 1);
+}

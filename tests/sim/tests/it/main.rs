@@ -32,6 +32,7 @@ mod outcomes;
 mod outliers;
 mod overview;
 mod placement_groups;
+mod platforms;
 mod previews;
 mod proxy_nodes;
 mod recovery;

@@ -183,6 +183,7 @@ fn followers_serve_replicated_state_without_stale_reads() {
         total_bytes: 1,
         platform: swarm_model::Platform { os: "linux".to_owned(), arch: "amd64".to_owned() },
         stack: None,
+        other_platforms: Vec::new(),
         is_private: false,
     };
     world.command(PutImage(image)).unwrap();

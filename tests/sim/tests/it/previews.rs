@@ -97,6 +97,7 @@ fn put_image(world: &mut TestWorld, stack: &str) {
         manifest_bytes: 1,
         total_bytes: 1,
         platform: swarm_model::Platform { os: "linux".to_owned(), arch: "amd64".to_owned() },
+        other_platforms: Vec::new(),
         is_private: false,
         stack: Some(stack.to_owned()),
     };

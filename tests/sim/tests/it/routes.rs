@@ -140,5 +140,11 @@ fn a_route_to_an_encrypted_network_causes_one_warning() {
         let mut warnings = || world.command(deploy_request(&shop)).expect("the stack is valid").warnings;
         assert_eq!(warnings().join("").contains("shop_web cross nodes unencrypted"), encrypted);
         assert_eq!(warnings(), [""; 0]);
+        world.join(1);
+        world.run_for(std::time::Duration::from_secs(5));
+        assert_eq!(
+            crate::overview::overview(&mut world).notices.iter().any(|it| it.id == "unencrypted routes"),
+            encrypted
+        );
     }
 }

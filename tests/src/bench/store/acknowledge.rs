@@ -85,6 +85,7 @@ fn image(client: u32, number: u32) -> Image {
         total_bytes: 100_000_000,
         platform: Platform { os: "linux".to_owned(), arch: "amd64".to_owned() },
         stack: None,
+        other_platforms: Vec::new(),
         is_private: false,
     }
 }

@@ -25,6 +25,12 @@ pub fn prepare(containers: Arc<Containers>, assignment: Arc<Assignment>) {
     });
 }
 
+pub fn adopt(node: Arc<LocalNode>, assignment: Arc<Assignment>) {
+    node.task_tracker
+        .clone()
+        .spawn(async move { node.stopping.run_until_cancelled(resolve_paths(&node, &assignment)).await });
+}
+
 pub fn cancel(node: &LocalNode, task: TaskId) {
     if let Some(cancel) = node.tasks.with_task(task, |local| local.cancel.take()).flatten() {
         cancel.cancel();
@@ -64,7 +70,27 @@ async fn prepare_task(
         local.image = Some(image);
         local.cancel = None;
     });
+    resolve_paths(&containers.node, assignment).await;
     Ok(check)
+}
+
+/// A path on a hung file system keeps only its name.
+async fn resolve_paths(node: &LocalNode, assignment: &Assignment) {
+    const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
+    let written =
+        Vec::from_iter(assignment.written_sources().filter(|it| it.is_absolute()).map(ToOwned::to_owned));
+    if written.is_empty() {
+        return;
+    }
+    // Unlike a blocking task, a thread that hangs does not delay the daemon's exit.
+    let (sender, resolved) = tokio::sync::oneshot::channel();
+    drop(
+        std::thread::Builder::new()
+            .spawn(move || sender.send(written.iter().flat_map(std::fs::canonicalize).collect())),
+    );
+    if let Ok(Ok(paths)) = tokio::time::timeout(TIMEOUT, resolved).await {
+        node.events.send(Event::PathsResolved { task: assignment.task, paths }).await;
+    }
 }
 
 pub(super) fn node_facts(containers: &Containers, task: TaskId) -> NodeFacts {

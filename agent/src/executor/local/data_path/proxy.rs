@@ -51,8 +51,13 @@ enum DisconnectReason {
 /// Keeps the proxy running and configured until the agent stops.
 pub async fn run(data_path: Arc<DataPath>) {
     let (node, desired_routes) = (Arc::clone(&data_path.node), data_path.desired_routes.subscribe());
-    let mut controller =
-        ProxyController { data_path, node: Arc::clone(&node), desired_routes, is_upgraded: false };
+    let mut controller = ProxyController {
+        data_path,
+        node: Arc::clone(&node),
+        desired_routes,
+        is_upgraded: false,
+        has_stopped_hung_proxy: false,
+    };
     let keep = async {
         loop {
             if let Err(error) = controller.serve().await {
@@ -70,11 +75,15 @@ struct ProxyController {
     desired_routes: watch::Receiver<Option<Arc<RouteTable>>>,
     /// Whether the supervisor has accepted this daemon's executable. Until then, each new connection offers it again.
     is_upgraded: bool,
+    has_stopped_hung_proxy: bool,
 }
 
 impl ProxyController {
     /// Handles one connection to the proxy, or waits for the next table if no proxy is needed.
     async fn serve(&mut self) -> Result<(), String> {
+        if self.has_stopped_hung_proxy {
+            super::saved_routes::use_without_manager(&self.data_path).await;
+        }
         let has_routes =
             self.desired_routes.borrow_and_update().as_ref().is_some_and(|table| !table.services.is_empty());
         if !has_routes && self.node.runtime.fd_holder(HeldResource::Proxy).is_none() {
@@ -93,6 +102,7 @@ impl ProxyController {
             () = liveness::wait_until_hung(&node, &netns, &reports) => Ok(DisconnectReason::Hung),
         };
         node.managers.reports.demand.set(BTreeSet::new());
+        self.has_stopped_hung_proxy = matches!(ended, Ok(DisconnectReason::Hung));
         match ended? {
             DisconnectReason::Unused => {
                 // Clients notice that their connections are closed only while the proxy's interface exists.

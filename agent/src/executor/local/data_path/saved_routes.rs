@@ -76,6 +76,24 @@ async fn load_and_save(data_path: &DataPath) {
     }
 }
 
+/// Provides a table for a new proxy if no manager has sent one since the daemon started.
+pub async fn use_without_manager(data_path: &DataPath) {
+    let path = data_path.node.state.routes_path();
+    let saved = spawn_blocking(move || read(&path))
+        .await
+        .ok()
+        .flatten()
+        .filter(|it| it.boot == data_path.node.state.boot_id());
+    let Some(Ok(routes)) = saved.and_then(|it| it.routes).map(RoutesDelta::try_from) else { return };
+    let table = RouteTable {
+        services: routes.services.into_iter().filter_map(|(id, it)| Some((id, it?))).collect(),
+        hosts: routes.hosts.into_iter().filter_map(|(host, it)| Some((host, it?))).collect(),
+        options: routes.options,
+        ..RouteTable::default()
+    };
+    data_path.desired_routes.send_if_modified(|it| it.is_none() && it.replace(Arc::new(table)).is_none());
+}
+
 /// Returns `None` if nothing could be served. With encryption, the other nodes need a manager to learn the node's new key.
 fn encode(boot: &str, mesh: &Mesh, table: &RouteTable, with_keys: bool) -> Option<Vec<u8>> {
     if table.services.is_empty() || mesh.encryption.cluster_mode != ClusterEncryption::Off {

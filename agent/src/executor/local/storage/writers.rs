@@ -35,6 +35,12 @@ impl VolumeWriters for Storage {
         let Some(writers) = self.writing_containers(volumes) else {
             return Pause { failure: Some(PauseFailure::Starting), ..Pause::default() };
         };
+        let announce = |limit| {
+            writers.iter().for_each(|(task, _)| {
+                self.node.events.post_or_drop(swarm_agent_core::Event::Frozen { task: *task, limit })
+            })
+        };
+        announce(limit);
         let started_at = since_boot();
         let paused = writers.iter().try_for_each(|(task, container)| {
             let paused = container.pause(started_at + limit);
@@ -44,6 +50,7 @@ impl VolumeWriters for Storage {
             act();
         }
         let resumed_early = writers.iter().filter(|(_, container)| container.resume().is_err()).count() > 0;
+        announce(Duration::ZERO);
         let duration =
             if writers.is_empty() { Duration::ZERO } else { since_boot().saturating_sub(started_at) };
         let is_unchanged = self.writing_containers(volumes).is_some_and(|now| {

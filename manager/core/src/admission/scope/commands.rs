@@ -18,7 +18,7 @@ use crate::admission::move_volume::MoveVolume;
 use crate::admission::network::{CreateNetwork, RemoveNetwork};
 use crate::admission::relocate::RelocateService;
 use crate::admission::remove_volume::{RemoveCopy, RemoveVolume};
-use crate::admission::rollback::{RollbackService, rollback_target};
+use crate::admission::rollback::{RollbackService, overwritten_job_spec, rollback_target};
 use crate::admission::service::{CreateService, RemoveService, UpdateService};
 use crate::admission::stack::{DeployStack, RemoveStack, RollbackStack, StackSpec};
 use crate::admission::task_access::RecordTaskAccess;
@@ -61,7 +61,11 @@ pub fn rollback_service(check: &ScopeCheck<'_, '_>, command: &mut RollbackServic
     let RollbackService { service, to_revision, version: _ } = command;
     let service = check.service(service)?;
     // The command itself reports a missing revision.
-    let Some(old) = service.revisions.get(&rollback_target(service, *to_revision)?) else { return Ok(()) };
+    let old = match overwritten_job_spec(service).filter(|_| to_revision.is_none()) {
+        None => service.revisions.get(&rollback_target(service, *to_revision)?).cloned(),
+        overwritten => overwritten,
+    };
+    let Some(old) = &old else { return Ok(()) };
     if !check.scope.owns(&old.labels) {
         return Err(check.denied("that revision is from a time when the service was outside your scope"));
     }

@@ -16,6 +16,9 @@ use crate::store::{CopyGroup, Store};
 /// One message has at most this many deletions with trash metadata, because each carries up to 64 KiB of labels.
 const MAX_TRASH_ORDERS: usize = 32;
 const MAX_STANDBY_IMAGES: usize = 128;
+const MAX_NODES_FOR_BROADCAST: usize = 64;
+const MAX_IDLE_IMAGES: usize = 1_000;
+const IDLE_IMAGES_INTERVAL: std::time::Duration = std::time::Duration::from_secs(2);
 
 pub(super) fn send_volume_orders(observed: &mut ObservedState, cx: &mut Context<'_>) {
     let (store, now) = (cx.store, cx.now);
@@ -24,6 +27,12 @@ pub(super) fn send_volume_orders(observed: &mut ObservedState, cx: &mut Context<
     }
     let mut wanted = build_volume_orders(observed, store);
     let volumes = &mut observed.volumes;
+    if volumes.idle_images_at.is_none_or(|at| now.since(at) >= IDLE_IMAGES_INTERVAL) {
+        (volumes.idle_images, volumes.idle_images_at) = (idle_images(store), Some(now));
+    }
+    for (node, images) in &volumes.idle_images {
+        wanted.entry(*node).or_default().idle_images.clone_from(images);
+    }
     volumes.copies_ordered_at = now;
     volumes.busy_volumes.retain(|name| store.volume(name).is_some_and(|volume| is_busy(volume)));
     volumes.with_warm_copies.retain(|name| store.volume(name).is_some_and(|volume| uses_warm_copies(volume)));
@@ -33,8 +42,8 @@ pub(super) fn send_volume_orders(observed: &mut ObservedState, cx: &mut Context<
         let orders = wanted.remove(&node).unwrap_or_default();
         let sent = volumes.sent_orders.get(&node);
         if sent.is_some_and(|sent| {
-            (&sent.moves, &sent.deletions, &sent.standby_images)
-                == (&orders.moves, &orders.deletions, &orders.standby_images)
+            (&sent.moves, &sent.deletions, &sent.standby_images, &sent.idle_images)
+                == (&orders.moves, &orders.deletions, &orders.standby_images, &orders.idle_images)
         }) {
             continue;
         }
@@ -47,8 +56,34 @@ pub(super) fn send_volume_orders(observed: &mut ObservedState, cx: &mut Context<
     }
     let moves = &volumes.move_states;
     volumes.sent_orders.retain(|node, sent| {
-        !sent.moves.is_empty() || !sent.deletions.is_empty() || moves.contains_key(node)
+        !sent.moves.is_empty()
+            || !sent.idle_images.is_empty()
+            || !sent.deletions.is_empty()
+            || moves.contains_key(node)
     });
+}
+
+/// The registry may have deleted such an image by the time that its service runs again.
+fn idle_images(store: &Store) -> BTreeMap<NodeId, Vec<swarm_model::ImageRef>> {
+    let mut images = BTreeMap::<_, BTreeMap<_, _>>::new();
+    for service in store
+        .services()
+        .filter(|it| it.spec.mode.is_job() || it.lifecycle() != swarm_model::Lifecycle::Running)
+    {
+        let image = &service.spec.task.container.image;
+        let mut nodes = BTreeSet::from_iter(store.tasks_of_service(service.id).filter_map(|it| it.node));
+        // A service without replicas has no tasks that tell where it ran.
+        if nodes.is_empty() && store.nodes().len() <= MAX_NODES_FOR_BROADCAST {
+            nodes.extend(store.nodes().map(|it| it.id));
+        }
+        for node in nodes {
+            let known = images.entry(node).or_default();
+            if known.len() < MAX_IDLE_IMAGES {
+                known.insert((&image.digest, &image.name), image);
+            }
+        }
+    }
+    images.into_iter().map(|(node, known)| (node, known.into_values().cloned().collect())).collect()
 }
 
 fn build_volume_orders(observed: &ObservedState, store: &Store) -> BTreeMap<NodeId, VolumeOrders> {

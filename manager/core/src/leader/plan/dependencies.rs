@@ -54,6 +54,7 @@ impl WaitingDependants {
             let is_gone = || other.is_none_or(|it| it.lifecycle().is_off() || has_finished(it, draft.store));
             let unmet = unmet_reason(dependency, other.map(|other| &**other), plan, draft)
                 .filter(|_| !was_met_before_removal(service, dependency, other.map(|it| &**it), draft))
+                .filter(|_| other.is_some() || !was_removed_by_rollback(service, name, draft.store))
                 .filter(|_| !(is_resuming(service, draft.store) && is_gone()))
                 .filter(|_| !other.is_some_and(|it| is_waived_by_loss(service, dependency, it, draft)));
             // If one log entry updated both services, the dependency's update goes first.
@@ -281,6 +282,16 @@ pub(super) fn dependency_forcing_restart<'s>(service: &'s Service, store: &Store
         && !service.lifecycle().stops_tasks()
         && store.tasks_of_service(service.id).any(|it| it.is_live());
     runs.then_some(name)
+}
+
+/// A job keeps its newer definition in a stack's rollback, with dependencies that the restored revision lacks.
+fn was_removed_by_rollback(service: &Service, dependency: &str, store: &Store) -> bool {
+    stack_of(&service.spec.labels).and_then(|name| store.stack(name)).is_some_and(|stack| {
+        stack
+            .current_revision()
+            .is_some_and(|it| it.rollback_to.is_some() && !it.services.contains_key(dependency))
+            && stack.revisions.values().any(|it| it.services.contains_key(dependency))
+    })
 }
 
 /// A stack's rollback does not run a one-shot service again, so the restored services must not wait for it.

@@ -43,8 +43,13 @@ pub(in crate::orchestrator) fn reconcile(
 
 /// Whether the current revision should run. A scheduled job waits for its scheduled time.
 fn has_current_run(service: &Service) -> bool {
-    let last = service.update.as_ref().map(|update| update.to_revision);
-    service.spec.schedule.is_none() || last == Some(service.revision)
+    // Slots that are added after a run wait for the next one. A node of a global job may still catch up.
+    let is_open = |it: &UpdateStatus| {
+        service.spec.mode.is_global()
+            || matches!(it.state, UpdateState::Updating | UpdateState::RollbackStarted)
+    };
+    service.spec.schedule.is_none()
+        || service.update.as_ref().is_some_and(|it| it.to_revision == service.revision && is_open(it))
 }
 
 /// Whether the next scheduled run is due and the last run has finished.

@@ -98,6 +98,11 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
         Action::SetNodeLoss { loss } => cluster(Detail::HeartbeatTimeouts(*loss)),
         Action::SetBindPaths { paths } => cluster(Detail::BindPaths(paths.clone())),
         Action::SetDockerSettings { .. } => cluster(Detail::DockerSettings),
+        Action::SetImageRetention { tags } => {
+            let [before, after] =
+                [store.cluster().map_or(0, |it| it.image_retention), *tags].map(|it| it.to_string());
+            cluster(Detail::Options(vec![FieldChange::new("image-retention", before, after)]))
+        }
         Action::SetTrashRetention { retention } => {
             let [before, after] =
                 [store.trash_retention(), *retention].map(|it| format!("{}s", it.as_secs()));

@@ -2,7 +2,7 @@
 
 use swarm_backup::{Backup, CLUSTER_PREFIX};
 use swarm_model::restore::plan::{StoredBackup, Strictness};
-use swarm_model::{ListedVolume, Timestamp};
+use swarm_model::{BackupContents, ListedVolume, Platform, Timestamp};
 use swarm_proto::v1;
 
 use crate::commands::recovery::source::ClusterBackup;
@@ -60,6 +60,15 @@ pub fn print(backup: &ClusterBackup, holds_jobs: bool) -> Result<()> {
     Ok(())
 }
 
+pub fn platform_warnings(contents: &BackupContents, servers: &[Platform]) -> Vec<String> {
+    let unusable =
+        contents.image_platforms.iter().filter(|(_, offered)| !servers.iter().any(|it| it.is_among(offered)));
+    unusable.map(|(image, offered)| {
+let offered = Vec::from_iter(offered.iter().map(Platform::to_string)).join(", ");
+format!("NO NEW SERVER CAN RUN {image}, which needs the platform {offered}; its services wait until you deploy another image")
+}).collect()
+}
+
 pub fn print_jobs(jobs: &[String], are_held: bool) {
     match jobs.join(", ") {
         names if names.is_empty() => {}
@@ -106,4 +115,23 @@ fn source(name: &str, backups: Vec<Backup>, volume: Option<&ListedVolume>) -> So
             (volume.services.clone(), volume.schedule.as_ref().map(|it| it.1));
     }
     source
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_image_is_named_only_if_no_server_can_run_it() {
+        let list = |text: &str| Vec::from_iter(text.split(' ').filter_map(Platform::parse));
+        let images = [("app", "linux/amd64"), ("db", "linux/amd64 linux/arm64"), ("unresolved", "")];
+        let contents = BackupContents {
+            image_platforms: images.map(|it| (it.0.to_owned(), list(it.1))).into(),
+            ..Default::default()
+        };
+        assert!(
+            matches!(&platform_warnings(&contents, &list("linux/aarch64"))[..], [only] if only.contains("RUN app,"))
+        );
+        assert!(platform_warnings(&contents, &list("linux/aarch64 linux/x86_64")).is_empty());
+    }
 }

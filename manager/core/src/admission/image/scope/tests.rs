@@ -50,6 +50,7 @@ fn image((name, stack): (&str, Option<&str>)) -> Action {
         total_bytes: 1,
         platform: Platform { os: "linux".to_owned(), arch: "amd64".to_owned() },
         stack: stack.map(str::to_owned),
+        other_platforms: Vec::new(),
         is_private: name.ends_with(":other"),
     })
 }

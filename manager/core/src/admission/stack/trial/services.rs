@@ -98,7 +98,12 @@ impl DeploymentBuilder<'_, '_> {
         let mut spec = Arc::new(spec);
         self.with_admission(|admission| admission.pin_file_versions(&mut spec))?;
         self.with_admission(|admission| admission.choose_docker_api(&mut spec));
-        Ok(self.keep_earlier_translation(spec))
+        let mut spec = self.keep_earlier_translation(spec);
+        if !self.is_rollback {
+            self.warnings.extend(self.store.apply_platform(Arc::make_mut(&mut spec)));
+            self.warnings.extend(self.store.image_platform_warning(&spec));
+        }
+        Ok(spec)
     }
 
     /// Releases dropped ports first, so that a port can move between services regardless of their order.

@@ -1,0 +1,114 @@
+//! Images with several platforms. Each platform is built separately, and the parts are then named together.
+
+use std::io::Read;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use swarm_image::archive::ImportedImage;
+use swarm_image::{Digest, ImageManifest, Platform, Reference};
+use swarm_model::{Image, Principal, Scope, Timestamp};
+
+use super::resolve::distinct_platforms;
+use super::{ImageError, Images, PinnedLayers, model_platform};
+
+/// A part waits this long for the builds of the other platforms.
+const PART_TTL: Duration = Duration::from_hours(5);
+const MAX_WAITING_PARTS: usize = 64;
+
+pub(super) struct BuildPart {
+    image: ImportedImage,
+    /// Knowing a digest gives no access to another scope's part.
+    scope: Option<Arc<Scope>>,
+    built_at: Instant,
+}
+
+pub(super) fn imported(name: &Reference, image: &ImageManifest, requested: &Platform) -> ImportedImage {
+    let stated = &image.config.platform;
+    ImportedImage {
+        names: vec![name.clone()],
+        target: image.root_descriptor().clone(),
+        manifests: vec![image.manifest.clone()],
+        platforms: vec![if stated.os.is_empty() { requested } else { stated }.clone()],
+        blobs: image.blobs().cloned().collect(),
+    }
+}
+
+/// This manager's platform comes first, because older clients and state formats know only one.
+pub(super) fn describe(name: &Reference, image: &ImportedImage) -> Result<Image, ImageError> {
+    let (mut others, own) = (distinct_platforms(&image.platforms), model_platform(&Platform::current()));
+    let platform = if others.contains(&own) {
+        own
+    } else {
+        model_platform(image.platforms.first().ok_or(ImageError::Unnamed)?)
+    };
+    others.retain(|it| *it != platform);
+    Ok(Image {
+        name: name.to_string(),
+        version: 0,
+        created_at: Timestamp::ZERO,
+        digest: image.target.digest.to_string(),
+        manifest_bytes: image.target.size,
+        total_bytes: image.blobs.iter().map(|blob| blob.size).sum(),
+        platform,
+        other_platforms: others,
+        stack: None,
+        is_private: false,
+    })
+}
+
+impl Images {
+    pub(super) async fn with_own_target(
+        &self,
+        mut image: ImportedImage,
+    ) -> Result<ImportedImage, ImageError> {
+        Ok(self.with_content(move |content| image.rewrite_target(content).map(|()| image)).await??)
+    }
+
+    /// Keeps a built image for [`Self::combine`], and returns its digest.
+    pub async fn load_part(
+        &self,
+        by: &Principal,
+        source: impl Read + Send + 'static,
+        pinned: Option<PinnedLayers>,
+    ) -> Result<Digest, ImageError> {
+        let _gc_guard = self.0.gc_lock.read().await;
+        let image = self.read_only_image(source, pinned).await?;
+        let (digest, mut parts) = (image.target.digest, self.0.build_parts.lock().await);
+        parts.insert(0, BuildPart { image, scope: by.scope().cloned(), built_at: Instant::now() });
+        parts.truncate(MAX_WAITING_PARTS);
+        Ok(digest)
+    }
+
+    pub(super) async fn part_digests(&self) -> Vec<Digest> {
+        let mut parts = self.0.build_parts.lock().await;
+        parts.retain(|it| it.built_at.elapsed() < PART_TTL);
+        parts.iter().map(|it| it.image.target.digest).collect()
+    }
+
+    /// The same parts give the same digest, in any order.
+    pub async fn combine(
+        &self,
+        by: Principal,
+        mut digests: Vec<String>,
+        names: Vec<Reference>,
+    ) -> Result<Vec<Arc<Image>>, ImageError> {
+        let _gc_guard = self.0.gc_lock.read().await;
+        let gone = || {
+            ImageError::InvalidOption(
+                "the leader no longer has all parts of the image; repeat the build".to_owned(),
+            )
+        };
+        let mut images = Vec::new();
+        digests.sort();
+        for digest in digests {
+            let mut parts = self.0.build_parts.lock().await;
+            let at = parts.iter().position(|it| {
+                it.scope.as_ref() == by.scope() && it.image.target.digest.to_string() == digest
+            });
+            images.push(parts.remove(at.ok_or_else(gone)?).image);
+        }
+        let mut whole = ImportedImage { names, ..images.pop().ok_or_else(gone)? };
+        images.into_iter().for_each(|it| whole.merge(it));
+        self.publish_all(by, &[self.with_own_target(whole).await?]).await
+    }
+}

@@ -1,0 +1,71 @@
+//! Repeats a build for each platform that the leader asks for.
+
+use swarm_proto::v1;
+
+use super::progress::BuildDisplay;
+use crate::connection::client::Client;
+use crate::connection::older_managers::require_format;
+use crate::failure::Result;
+
+async fn plan(client: &Client, listed: &str, services: Vec<v1::ServiceSpec>) -> Result<v1::BuildPlan> {
+    if listed.contains(',') {
+        require_format(client, swarm_model::Image::INDEX_FORMAT, "images with several platforms").await?;
+    }
+    if !listed.is_empty() {
+        let optional =
+            std::collections::BTreeSet::from_iter(listed.split(',').map(|it| it.trim().to_owned()));
+        return Ok(v1::BuildPlan { required: Vec::new(), optional: Vec::from_iter(optional) });
+    }
+    match client.images().plan_build(v1::PlanBuildRequest { services }).await {
+        // Older managers deny a call that they do not know. If the caller may not build, the build says so.
+        Err(status)
+            if matches!(status.code(), tonic::Code::Unimplemented | tonic::Code::PermissionDenied) =>
+        {
+            Ok(v1::BuildPlan::default())
+        }
+        plan => Ok(plan?.into_inner()),
+    }
+}
+
+/// Skips a platform whose build fails, unless a service cannot leave it.
+pub async fn build_each(
+    client: &Client,
+    mut request: v1::BuildImage,
+    users: Vec<v1::ServiceSpec>,
+    display: &mut BuildDisplay,
+    build: impl AsyncFn(v1::BuildImage, &mut BuildDisplay) -> Result<v1::BuiltImage>,
+) -> Result<v1::BuiltImage> {
+    let v1::BuildPlan { required, optional } = plan(client, &request.platform, users).await?;
+    let mut platforms = [&required[..], &optional].concat();
+    if platforms.len() < 2 {
+        request.platform = platforms.pop().unwrap_or_default();
+        return build(request, display).await;
+    }
+    let (mut digests, mut failures) = (Vec::new(), Vec::new());
+    for platform in platforms {
+        display.restart(&format!("building for {platform}"));
+        let part = v1::BuildImage {
+            platform: platform.clone(),
+            is_part: true,
+            tells_finished_layers: false,
+            ..request.clone()
+        };
+        match build(part, display).await {
+            Ok(built) => digests.extend(built.images.into_iter().map(|it| it.digest)),
+            Err(failure) if required.contains(&platform) => return Err(failure.with_subject(&platform)),
+            Err(failure) => failures.push((platform, failure)),
+        }
+    }
+    if digests.is_empty() && !failures.is_empty() {
+        return Err(failures.swap_remove(0).1);
+    }
+    for (platform, failure) in failures {
+        eprintln!(
+            "warning: {} will not run on {platform} nodes: {}",
+            request.names.join(", "),
+            failure.to_one_line()
+        );
+    }
+    let combination = v1::CombineImagesRequest { digests, names: request.names, stack: request.stack };
+    Ok(v1::BuiltImage { images: client.images().combine(combination).await?.into_inner().images })
+}

@@ -1,0 +1,63 @@
+//! Caches make way on a small disk, and what is still needed stays.
+
+use swarm_tests::e2e::{Cluster, Options, poll_until};
+
+fn small_cluster() -> Cluster {
+    Cluster::with(Options { nodes: 1, small_disks: 1, disk_bytes: Some(512 << 20), ..Options::default() })
+        .with_busybox()
+}
+
+fn build(cluster: &Cluster, name: &str, script: &str) {
+    std::fs::create_dir_all(cluster.path("app")).expect("a directory");
+    cluster.write("app/Dockerfile", format!("FROM busybox:1\nRUN echo {name} >/name; {script}\n"));
+    cluster.ctl_ok(&format!("image build -q -t {name} '{}'", cluster.path("app")));
+}
+
+#[test]
+fn a_lack_of_inodes_evicts_caches_but_not_the_images_of_idle_services() {
+    let cluster = small_cluster();
+    ["job", "stopped", "unused"].iter().for_each(|it| build(&cluster, it, ""));
+    cluster.ctl_ok("service create --name job --mode replicated-job job true");
+    for name in ["stopped", "unused"] {
+        cluster.ctl_ok(&format!("service create --name {name} --stop-signal KILL {name}"));
+    }
+    cluster.ctl_ok("service scale stopped=0");
+    // Each version takes a quarter of the free inodes as a cache entry, and another as an image.
+    let data = cluster.data(1).display().to_string();
+    cluster.run_on(
+        1,
+        &format!("cd '{data}'; mkdir filler; cd filler; seq $(($(stat -fc %d .) - 6000)) | xargs touch"),
+    );
+    for version in 0..5 {
+        build(&cluster, &format!("app:{version}"), "seq 1500 | xargs touch");
+        cluster.ctl_ok(&format!("service update --wait-until ready --image app:{version} unused"));
+    }
+    let records = std::fs::read_dir(cluster.data(1).join("agent/images/images")).unwrap().flatten();
+    let records: String = records.flat_map(|it| std::fs::read_to_string(it.path())).collect();
+    assert_eq!(
+        ["job:", "stopped:", "unused:"].map(|it| records.contains(it)),
+        [true, true, false],
+        "{records}"
+    );
+}
+
+#[test]
+fn status_suggests_a_retention_that_keeps_the_newest_the_used_and_the_named_tags() {
+    let cluster = small_cluster();
+    build(&cluster, "app:latest", "head -c 8000000 /dev/urandom >/blob");
+    (1..=12).for_each(|it| drop(cluster.ctl_ok(&format!("image tag app app:{it}"))));
+    cluster.ctl_ok("service create --name web --replicas 0 app:1");
+    cluster.ctl_ok("builder prune --force");
+    assert!(!cluster.ctl_ok("status").contains("retention"));
+    cluster.fill_disk(1);
+    cluster.wait_output(1, "status", |it| it.stdout.contains("cluster update --image-retention 10"));
+    cluster.ctl_ok("cluster update --image-retention 2");
+    poll_until(
+        "the old tags are gone",
+        || cluster.ctl_ok("image ls --format {{.Repository}}:{{.Tag}}"),
+        |it| {
+            std::collections::BTreeSet::from_iter(it.lines())
+                == ["app:1", "app:11", "app:12", "app:latest", "busybox:1"].into()
+        },
+    );
+}
