@@ -354,6 +354,13 @@ impl Build {
             Err(_)
                 if swarm_image::eviction::shortage_count() > shortages && self.check_cancelled().is_ok() =>
             {
+                // Steps that have filled the disk together may each fit.
+                let _turn = loop {
+                    self.check_cancelled()?;
+                    if let Some(turn) = self.store.retry_lock.try_lock_for(EVENT_RETRY_DELAY) {
+                        break turn;
+                    }
+                };
                 self.store.evict_all_caches();
                 let line = "the disk was nearly full; repeating this step without the node's unused caches"
                     .to_owned();

@@ -165,9 +165,10 @@ pub trait Executor: Send + Sync + 'static {
         None
     }
 
-    /// Deletes the images and build cache entries that have been unused for this long.
-    fn evict_caches(
+    /// Deletes the entries that have been unused for this long.
+    fn evict(
         &self,
+        _cache: Cache,
         _min_unused: std::time::Duration,
         _needed: BTreeSet<ImageRefKey>,
     ) -> BoxFuture<'_, ()> {
@@ -215,4 +216,10 @@ pub struct LogLine {
     pub is_stderr: bool,
     pub bytes: Vec<u8>,
     pub is_partial: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Cache {
+    Images,
+    Builds,
 }

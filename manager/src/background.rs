@@ -69,8 +69,7 @@ async fn perform(operations: Operations, records: Arc<CertificateRecords>, work:
             resolve_tag(&operations, image, stack, query).await.unwrap_or(WorkResult::Done)
         }
         Work::PruneImages(images) => {
-            if let Err(error) = operations.images.prune(swarm_model::Principal::Manager, images.clone()).await
-            {
+            if let Err(error) = operations.images.apply_retention(images.clone()).await {
                 warn!(error = chain(&error), "cannot apply the image retention");
             }
             WorkResult::Done

@@ -58,6 +58,10 @@ fn parse_meminfo(text: &str) -> Option<MemorySpace> {
 pub struct AppliedOomScore(i32, BTreeSet<i32>);
 
 impl Container {
+    pub fn oom_kills(&self) -> io::Result<u64> {
+        self.cgroup.oom_kills()
+    }
+
     /// Returns the memory in use without the page cache.
     pub fn unreclaimable_bytes(&self) -> io::Result<u64> {
         self.cgroup.unreclaimable_bytes()

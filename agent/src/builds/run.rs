@@ -202,8 +202,8 @@ impl Build {
                 return Err(format!("timed out after {} hours", COMMAND_TIMEOUT.as_secs() / 3600).into());
             }
             if let Some(shortage) = self.store.disk_shortage()? {
-                // Kill the command first, or it would keep writing while space is freed.
-                container.kill().map_err(|error| chain(&error))?;
+                // Kill the command first, or it would keep writing while space is freed. It may have exited already.
+                let _ = container.kill();
                 self.store.ensure_free_space()?;
                 return Err(shortage.into());
             }

@@ -36,6 +36,8 @@ pub(super) struct StepCache {
     prune_lock: Mutex<()>,
     /// Held while a `RUN --mount` cache is acquired and, if it is new, filled.
     pub fill_lock: Mutex<()>,
+    /// Held while a step is repeated after a lack of space.
+    pub retry_lock: Mutex<()>,
 }
 
 /// A layer that is in use. It is not evicted while a reference to it exists.
@@ -169,6 +171,7 @@ impl StepCache {
             cache_users: Mutex::default(),
             prune_lock: Mutex::default(),
             fill_lock: Mutex::default(),
+            retry_lock: Mutex::default(),
         })
     }
 

@@ -410,8 +410,13 @@ impl Executor for LocalExecutor {
         Some(&self.node.config.directory)
     }
 
-    fn evict_caches(&self, min_unused: Duration, needed: BTreeSet<ImageRefKey>) -> BoxFuture<'_, ()> {
-        prune::evict(&self.node, Arc::clone(&self.builds), min_unused, needed).boxed()
+    fn evict(
+        &self,
+        cache: super::Cache,
+        min_unused: Duration,
+        needed: BTreeSet<ImageRefKey>,
+    ) -> BoxFuture<'_, ()> {
+        prune::evict(&self.node, Arc::clone(&self.builds), cache, min_unused, needed).boxed()
     }
 
     fn examine_networks(&self, request: ExamineNetworks) -> BoxFuture<'static, NodeNetworks> {

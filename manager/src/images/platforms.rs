@@ -85,12 +85,32 @@ impl Images {
         parts.iter().map(|it| it.image.target.digest).collect()
     }
 
+    /// Returns the newest image of the same repository that has all platforms of `parts`, unchanged.
+    async fn find_superset(&self, parts: &ImportedImage) -> Result<Option<Arc<Image>>, ImageError> {
+        let (mut stored, manifests) = (self.list().await?, parts.manifests.clone());
+        stored.retain(|it| {
+            !it.other_platforms.is_empty()
+                && it.name.parse::<Reference>().ok().map(|it| it.name())
+                    == parts.names.first().map(Reference::name)
+        });
+        stored.sort_by_key(|it| it.version);
+        self.with_content(move |content| {
+            stored.into_iter().rfind(|image| {
+                let index =
+                    image.digest.parse().ok().and_then(|it| super::garbage::read_references(content, &it));
+                index.is_some_and(|index| manifests.iter().all(|it| index.documents.contains(&it.digest)))
+            })
+        })
+        .await
+    }
+
     /// The same parts give the same digest, in any order.
     pub async fn combine(
         &self,
         by: Principal,
         mut digests: Vec<String>,
         names: Vec<Reference>,
+        is_incomplete: bool,
     ) -> Result<Vec<Arc<Image>>, ImageError> {
         let _gc_guard = self.0.gc_lock.read().await;
         let gone = || {
@@ -109,6 +129,17 @@ impl Images {
         }
         let mut whole = ImportedImage { names, ..images.pop().ok_or_else(gone)? };
         images.into_iter().for_each(|it| whole.merge(it));
+        // Another digest would replace the tasks of an unchanged image, only because some node is away.
+        if is_incomplete && let Some(earlier) = self.for_caller(&by).find_superset(&whole).await? {
+            let mut named = Vec::new();
+            for name in &whole.names {
+                named.push(
+                    self.store_name(by.clone(), Image { name: name.to_string(), ..(*earlier).clone() })
+                        .await?,
+                );
+            }
+            return Ok(named);
+        }
         self.publish_all(by, &[self.with_own_target(whole).await?]).await
     }
 }

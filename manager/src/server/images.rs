@@ -175,9 +175,11 @@ impl Images for ImageCalls {
     }
 
     async fn combine(&self, request: Request<v1::CombineImagesRequest>) -> Reply<v1::LoadImageResponse> {
-        let (by, v1::CombineImagesRequest { digests, names, stack }) = split_principal(request)?;
+        let (by, v1::CombineImagesRequest { digests, names, stack, is_incomplete }) =
+            split_principal(request)?;
         let names = names.iter().map(|it| crate::images::parse_new_name(it)).collect::<Result<_, _>>()?;
-        let images = self.operations.images.for_stack(&stack).combine(by, digests, names).await;
+        let images =
+            self.operations.images.for_stack(&stack).combine(by, digests, names, is_incomplete).await;
         self.operations.images.collect_garbage();
         Ok(Response::new(v1::LoadImageResponse { images: views::wire_images(&images?) }))
     }

@@ -33,6 +33,8 @@ impl v1::usage_server::Usage for Operations {
             used_bytes: usage.memory_used_bytes,
             ..MemoryReport::default()
         };
+        let killed = usage.task_memory.iter().flat_map(|it| &it.tasks).filter(|it| it.oom_kills > 0);
+        report.oom_kills = killed.filter_map(|it| Some((it.id.parse().ok()?, it.oom_kills))).collect();
         match usage.task_memory.take() {
             Some(list) => report.tasks.extend(list.tasks.into_iter().filter_map(|task| {
                 Some((

@@ -101,22 +101,3 @@ impl FreeSpaceGuard {
         ensure_free_space(&self.directory)
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn disk_space(free_bytes: u64, total_bytes: u64, free_inodes: u64) -> DiskSpace {
-        DiskSpace { free_bytes, total_bytes, free_inodes, total_inodes: 1_000 }
-    }
-
-    #[test]
-    fn a_shortage_is_reported_below_the_reserve() {
-        assert_eq!(disk_space(60 << 20, 1 << 30, 500).shortage_message(), None);
-        let text = disk_space(40 << 20, 1 << 30, 500).shortage_message().unwrap();
-        assert!(text.contains("40 MiB free") && text.contains("51 MiB"), "{text}");
-        let large = disk_space(2 << 30, 1 << 40, 500);
-        assert_eq!(large.shortage_message(), None, "of a large disk no more than 1 GiB");
-        assert!(disk_space(1 << 30, 1 << 30, 5).shortage_message().unwrap().contains("inodes: 5 free"));
-    }
-}

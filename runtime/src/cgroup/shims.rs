@@ -6,6 +6,9 @@ use std::path::{Path, PathBuf};
 
 use super::{CgroupError, read_text, write_file};
 
+/// Tasks that fill the memory cannot push out this much of the pages of the proxy and the DNS server.
+const PROTECTED_MEMORY: &str = "64M";
+
 /// The shims' cgroup: one directory without limits in every hierarchy.
 #[derive(Debug)]
 pub struct ShimCgroup(Vec<PathBuf>);
@@ -21,7 +24,10 @@ impl ShimCgroup {
 
     pub fn create(&self) -> Result<(), CgroupError> {
         self.0.iter().try_for_each(|path| {
-            fs::create_dir_all(path).map_err(|error| CgroupError::new("create cgroup", path, error))
+            fs::create_dir_all(path).map_err(|error| CgroupError::new("create cgroup", path, error))?;
+            // Only cgroup v2 has the file.
+            let _ = write_file(&path.join("memory.min"), PROTECTED_MEMORY);
+            Ok(())
         })
     }
 

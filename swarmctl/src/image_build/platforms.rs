@@ -12,9 +12,10 @@ async fn plan(client: &Client, listed: &str, services: Vec<v1::ServiceSpec>) -> 
         require_format(client, swarm_model::Image::INDEX_FORMAT, "images with several platforms").await?;
     }
     if !listed.is_empty() {
-        let optional =
-            std::collections::BTreeSet::from_iter(listed.split(',').map(|it| it.trim().to_owned()));
-        return Ok(v1::BuildPlan { required: Vec::new(), optional: Vec::from_iter(optional) });
+        let listed = std::collections::BTreeSet::from_iter(listed.split(',').map(|it| it.trim().to_owned()));
+        // A Compose file may list platforms for other clusters too.
+        let (required, optional) = listed.into_iter().partition(|_| services.is_empty());
+        return Ok(v1::BuildPlan { required, optional });
     }
     match client.images().plan_build(v1::PlanBuildRequest { services }).await {
         // Older managers deny a call that they do not know. If the caller may not build, the build says so.
@@ -59,13 +60,18 @@ pub async fn build_each(
     if digests.is_empty() && !failures.is_empty() {
         return Err(failures.swap_remove(0).1);
     }
+    let (name, is_incomplete) = (request.names.join(", "), !failures.is_empty());
+    let combination =
+        v1::CombineImagesRequest { digests, names: request.names, stack: request.stack, is_incomplete };
+    let images = client.images().combine(combination).await?.into_inner().images;
     for (platform, failure) in failures {
-        eprintln!(
-            "warning: {} will not run on {platform} nodes: {}",
-            request.names.join(", "),
-            failure.to_one_line()
-        );
+        let mut stored = images.iter().flat_map(|it| it.platform.iter().chain(&it.other_platforms));
+        let effect = if stored.any(|it| format!("{}/{}", it.os, it.arch) == platform) {
+            "keeps its earlier build for"
+        } else {
+            "will not run on"
+        };
+        eprintln!("warning: {name} {effect} {platform} nodes: {}", failure.to_one_line());
     }
-    let combination = v1::CombineImagesRequest { digests, names: request.names, stack: request.stack };
-    Ok(v1::BuiltImage { images: client.images().combine(combination).await?.into_inner().images })
+    Ok(v1::BuiltImage { images })
 }

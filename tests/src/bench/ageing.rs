@@ -33,7 +33,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     .with_busybox();
     cluster.ctl_ok("cluster update --image-retention 10");
     for job in 0..JOBS {
-        cluster.ctl_ok(&format!("service create --name job-{job} --mode replicated-job busybox:1 date"));
+        cluster.ctl_ok(&format!("service create --name job-{job} --mode replicated-job busybox:1 echo done"));
     }
     std::fs::create_dir(cluster.path("shop"))?;
     cluster.write("shop/Dockerfile", DOCKERFILE);
@@ -57,7 +57,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
 fn deploy(cluster: &Cluster, number: u32) -> bool {
     cluster.write("shop/lock", number.to_string());
     let web = format!(
-        "{{build: ., image: 'shop:{number}', stop_signal: KILL, scale: 2, command: [sh, -c, 'date; sleep 1d']}}"
+        "{{build: ., image: 'shop:{number}', stop_signal: KILL, deploy: {{replicas: 2, update_config: {{parallelism: 0, monitor: 100ms}}}}, command: [sh, -c, 'date; sleep 1d']}}"
     );
     let file = cluster.write("shop/compose.yaml", format!("{{name: shop, services: {{web: {web}}}}}"));
     let succeeds = |line: String| {

@@ -45,6 +45,8 @@ fn a_lack_of_inodes_evicts_caches_but_not_the_images_of_idle_services() {
 fn status_suggests_a_retention_that_keeps_the_newest_the_used_and_the_named_tags() {
     let cluster = small_cluster();
     build(&cluster, "app:latest", "head -c 8000000 /dev/urandom >/blob");
+    cluster.ctl_ok("image tag busybox:1 app:0");
+    (1..=3).for_each(|it| drop(cluster.ctl_ok(&format!("image tag app tool:{it}"))));
     (1..=12).for_each(|it| drop(cluster.ctl_ok(&format!("image tag app app:{it}"))));
     cluster.ctl_ok("service create --name web --replicas 0 app:1");
     cluster.ctl_ok("builder prune --force");
@@ -57,7 +59,18 @@ fn status_suggests_a_retention_that_keeps_the_newest_the_used_and_the_named_tags
         || cluster.ctl_ok("image ls --format {{.Repository}}:{{.Tag}}"),
         |it| {
             std::collections::BTreeSet::from_iter(it.lines())
-                == ["app:1", "app:11", "app:12", "app:latest", "busybox:1"].into()
+                == [
+                    "tool:1",
+                    "tool:2",
+                    "tool:3",
+                    "app:0",
+                    "app:1",
+                    "app:11",
+                    "app:12",
+                    "app:latest",
+                    "busybox:1",
+                ]
+                .into()
         },
     );
 }

@@ -48,6 +48,10 @@ fn an_image_is_built_and_stored_for_each_platform_that_its_service_may_run_on() 
     up(portable, "all", "deploy: {mode: global}").assert_code(0);
     assert_eq!(built_for("shop_all", 2), [OWN, OTHER]);
     up(portable, "all", "deploy: {mode: global}").assert_exit(0, "up to date");
+    cluster.ctl_ok("node update --availability pause node-2");
+    let unchanged = up(portable, "all", "deploy: {mode: global}");
+    ["keeps its earlier build", "up to date"].iter().for_each(|it| unchanged.assert_exit(0, it));
+    cluster.ctl_ok("node update --availability active node-2");
     up(portable, "db", &format!("platform: linux/{OTHER}, volumes: ['./files:/data']")).assert_code(0);
     assert_eq!(built_for("shop_db", 1), [OTHER]);
     up("FROM busybox:1", "db", "volumes: ['./files:/data']").assert_exit(1, &format!("linux/{OTHER}"));

@@ -79,12 +79,19 @@ impl NetworkState {
         }
         self.encrypted_link.forget_if_deleted(&links);
         let entries = self.all_entries(|interface| links.iter().any(|link| link.index == interface));
-        let mut batch = Batch::new();
+        // On Debian 13, udev loosens the path filter of each new interface. That cuts no traffic, and needs no warning.
+        let is_routine = |entry: &routing_entries::RoutingEntry| {
+            let routing_entries::RoutingEntry::Interface(mut settings) = *entry else { return false };
+            settings.path_filter = routing_entries::ReversePathFilter::Loose;
+            links.iter().any(|link| settings.is_applied_to(link))
+        };
+        let (mut batch, mut routine) = (Batch::new(), Batch::new());
         for entry in routing_entries::missing_entries(&mut self.route_socket, entries, &links)? {
-            entry.set(&mut batch);
+            entry.set(if is_routine(&entry) { &mut routine } else { &mut batch });
         }
         restored.extend(batch.actions());
         self.route_socket.execute(batch)?;
+        self.route_socket.execute(routine)?;
         Ok(restored)
     }
 

@@ -52,7 +52,7 @@ impl InterfaceSettings {
     }
 
     /// Whether `link` is this interface and has these settings.
-    fn is_applied_to(self, link: &Link) -> bool {
+    pub fn is_applied_to(self, link: &Link) -> bool {
         link.index == self.index
             && link.up
             && link.setting(Ipv4Setting::Forwarding) == Some(1)

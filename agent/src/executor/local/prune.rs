@@ -11,6 +11,7 @@ use swarm_proto::v1::{PruneNode, PrunedNode};
 use super::LocalNode;
 use super::usage_meter::UsageMeter;
 use crate::builds::Builds;
+use crate::executor::Cache;
 use crate::images::GcRoots;
 
 /// How long to wait for running pulls, during which no image may be deleted.
@@ -54,12 +55,17 @@ pub(super) async fn prune(
 pub(super) async fn evict(
     node: &LocalNode,
     builds: Arc<Builds>,
+    cache: Cache,
     min_unused: Duration,
     needed: BTreeSet<ImageRefKey>,
 ) {
-    let cache = run_blocking(move || builds.clear_cache(min_unused, 0)).await.map_err(|it| it.to_string());
-    let images = prune_images(node, needed, min_unused, Duration::ZERO).await.unwrap_or(Ok(0));
-    match cache.and_then(|cache| Ok(cache + images?)) {
+    let freed = match cache {
+        Cache::Builds => {
+            run_blocking(move || builds.clear_cache(min_unused, 0)).await.map_err(|it| it.to_string())
+        }
+        Cache::Images => prune_images(node, needed, min_unused, Duration::ZERO).await.unwrap_or(Ok(0)),
+    };
+    match freed {
         Ok(0) => {}
         Ok(bytes) => tracing::info!(bytes, "evicted caches because the disk is filling up"),
         Err(error) => tracing::warn!(error, "cannot evict caches"),

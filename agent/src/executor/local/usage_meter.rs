@@ -117,6 +117,7 @@ impl UsageMeter {
                 id: id.to_string(),
                 bytes: it.unreclaimable_bytes().ok()?,
                 has_anonymous_volumes: it.has_private_mounts(),
+                oom_kills: it.oom_kills().unwrap_or(0),
             })
         });
         let (task_memory, memory) = (Some(TaskMemoryList { tasks: tasks.collect() }), host.measure()?);

@@ -127,6 +127,7 @@ impl Command for DeployStack {
         backups.map_or(Ok(()), |declared| trial.deploy_backups(&volume_names, declared))?;
         trial.start_exited(&services)?;
         trial.force_updates(&mut services);
+        trial.fit_platforms(&mut services, &client.project);
         let plaintext = services.iter().filter_map(|spec| routes::plaintext_warning(&trial.store, spec));
         trial.warnings.extend(plaintext);
         let services = trial.deploy_services(services, &files)?;
@@ -214,6 +215,30 @@ impl DeploymentBuilder<'_, '_> {
             project.paths = current.project.paths.clone().into_iter().chain(project.paths).collect();
         }
         project
+    }
+
+    /// Keeps a `platform` from separating a service from its host paths or from the other users of its volumes.
+    fn fit_platforms(&mut self, services: &mut [ServiceSpec], project: &ProjectRecord) {
+        let earlier = self.store.stack(&self.stack).and_then(|it| it.current_revision());
+        for spec in services.iter_mut() {
+            let paths =
+                project.path_nodes.get(&spec.name).or_else(|| earlier?.project.path_nodes.get(&spec.name));
+            if let Some((paths, wanted)) =
+                paths.filter(|it| !it.nodes.is_empty()).zip(spec.labels.requested_platform())
+                && paths
+                    .nodes
+                    .iter()
+                    .filter_map(|it| self.store.node(*it))
+                    .all(|it| it.engine.platform != wanted)
+            {
+                self.warnings.push(format!(
+                    "{}: platform {wanted} is ignored, because no such node has its host paths",
+                    spec.name
+                ));
+                spec.labels.set_requested_platform(None);
+            }
+        }
+        self.store.align_platforms(services);
     }
 
     /// Carries the preferred nodes of earlier deployments over.

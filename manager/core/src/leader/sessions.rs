@@ -40,6 +40,7 @@ impl Leader {
             cx.now,
         );
         facts.has_expired_certificate = false;
+        facts.session_since = cx.now;
         // Discard the old health report, because the new agent may be a version that never sends one.
         if facts.health.take().is_some() {
             self.health_changed(node, cx);
@@ -184,6 +185,7 @@ impl Leader {
     }
 
     pub fn on_memory_report(&mut self, node: NodeId, report: &MemoryReport, cx: &Context<'_>) {
+        self.observed.record_killed_processes(node, &report.oom_kills, cx.store, cx.now);
         let services = self.observed.memory.record(node, report, cx.store, cx.now);
         self.observed.measure_shortage(node, cx.store, cx.now);
         self.planner.memory_reported(node, services, &self.observed.memory, cx.now);

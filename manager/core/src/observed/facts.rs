@@ -28,6 +28,9 @@ pub(crate) struct NodeFacts {
     pub listening_programs: BTreeMap<HostPort, String>,
     pub docker: swarm_model::DockerObjects,
     pub encryption: Option<EncryptionReport>,
+    /// The counts in the last memory report.
+    pub oom_kills: Option<BTreeMap<swarm_model::TaskId, u64>>,
+    pub session_since: Timestamp,
     pub memory_shortage: Option<super::oom_kills::MemoryShortage>,
     /// The last health report in the current session.
     pub health: Option<super::node_health::ReceivedHealth>,

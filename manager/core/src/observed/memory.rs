@@ -27,6 +27,8 @@ pub struct MemoryReport {
     pub tasks: BTreeMap<TaskId, TaskMemory>,
     /// The mean bytes per task, including active page cache. Agents up to 0.2.0 report these instead of `tasks`.
     pub service_means: BTreeMap<ServiceId, u64>,
+    /// How many processes the kernel has killed in each running container.
+    pub oom_kills: BTreeMap<TaskId, u64>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

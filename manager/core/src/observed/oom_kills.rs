@@ -35,6 +35,29 @@ impl ObservedState {
         {
             return;
         }
+        self.record_victim(node, task, store, now);
+    }
+
+    /// Records the kills that containers have survived. Those in the node's first report may be old.
+    pub fn record_killed_processes(
+        &mut self,
+        node: NodeId,
+        counts: &BTreeMap<TaskId, u64>,
+        store: &Store,
+        now: Timestamp,
+    ) {
+        let Some(before) = self.node_facts.get_mut(&node).and_then(|it| it.oom_kills.replace(counts.clone()))
+        else {
+            return;
+        };
+        let victims = counts
+            .iter()
+            .filter(|(id, count)| before.get(id) < Some(count))
+            .filter_map(|it| store.task(*it.0));
+        victims.filter(|it| it.node == Some(node)).for_each(|it| self.record_victim(node, it, store, now));
+    }
+
+    fn record_victim(&mut self, node: NodeId, task: &Task, store: &Store, now: Timestamp) {
         let Some(spec) = store.service(task.service).and_then(|it| it.task_spec(task.revision)) else {
             return;
         };

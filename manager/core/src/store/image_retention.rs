@@ -20,6 +20,9 @@ impl Store {
         }
         groups.values_mut().for_each(|it| it.sort_by_key(|it| Reverse(it.version)));
         let used = BTreeSet::from_iter(self.services().map(|it| &it.spec.task.container.image.name));
+        // Another repository may hold base images, or those of a project that is not deployed now.
+        let deployed = BTreeSet::from_iter(used.iter().map(|it| Image::split_name(it).0));
+        groups.retain(|(repository, _), _| deployed.contains(repository));
         let older = groups.values().flat_map(|it| it.iter().skip(kept as usize));
         older.filter(|it| !used.contains(&it.name)).map(|it| (it.name.clone(), it.digest.clone())).collect()
     }

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use swarm_model::{Availability, Node, Platform, PortMode, ServiceMode, ServiceSpec, SystemFields};
+use swarm_model::{
+    Availability, MountKind, Node, Platform, PortMode, ServiceMode, ServiceSpec, SystemFields,
+};
 
 use super::Store;
 
@@ -13,12 +15,15 @@ pub struct BuildPlatforms {
     pub optional: BTreeSet<Platform>,
 }
 
+fn is_available(node: &Node) -> bool {
+    node.spec.availability == Availability::Active && node.downtime.is_none()
+}
+
 impl Store {
     fn allowed_nodes<'a>(&'a self, spec: &'a ServiceSpec) -> impl Iterator<Item = &'a Node> {
-        self.nodes().map(|it| &**it).filter(|node| {
-            node.spec.availability != Availability::Drain
-                && spec.task.placement.constraints.iter().all(|it| it.matches(node))
-        })
+        self.nodes()
+            .map(|it| &**it)
+            .filter(|node| spec.task.placement.constraints.iter().all(|it| it.matches(node)))
     }
 
     /// Returns the nodes with the service's data, or with tasks that it must run beside.
@@ -59,15 +64,21 @@ impl Store {
         let (matching, others): (Vec<_>, Vec<_>) =
             self.allowed_nodes(spec).partition(|it| it.engine.platform.is_among(wanted));
         let needed = if let ServiceMode::Replicated { replicas } = spec.mode { replicas.max(1) } else { 1 };
-        let lacks_capacity = matching.into_iter().map(slots).fold(0, u64::saturating_add) < u64::from(needed);
-        (lacks_capacity && !others.is_empty()).then(|| "too few nodes have that platform".to_owned())
+        let lacks_capacity =
+            matching.into_iter().filter(|it| is_available(it)).map(slots).fold(0, u64::saturating_add)
+                < u64::from(needed);
+        (lacks_capacity && others.into_iter().any(is_available))
+            .then(|| "too few nodes of that platform are available".to_owned())
     }
 
     /// Narrows the image's platforms to the service's `platform`. Returns a warning if the service could then not run.
     pub(crate) fn apply_platform(&self, spec: &mut ServiceSpec) -> Option<String> {
         let wanted = [spec.labels.requested_platform()?];
         let offered = &spec.task.placement.platforms;
-        let lacks_image = || (!wanted[0].is_among(offered)).then(|| "the image lacks it".to_owned());
+        let lacks_image = || {
+            (!wanted[0].is_among(offered))
+                .then(|| "the image lacks it, or that of a service that shares its data".to_owned())
+        };
         if let Some(reason) =
             self.platform_obstacle(spec, &wanted).or_else(lacks_image).filter(|_| *offered != wanted)
         {
@@ -79,6 +90,39 @@ impl Store {
             spec.task.placement.platforms = wanted.into();
         }
         None
+    }
+
+    /// Limits the services that share a new volume to their common platforms, because the first task decides the volume's node.
+    pub(crate) fn align_platforms(&self, services: &mut [ServiceSpec]) {
+        let present = BTreeSet::from_iter(self.nodes().map(|it| &it.engine.platform));
+        let mut groups: Vec<(BTreeSet<String>, Vec<usize>)> = Vec::new();
+        for (index, spec) in services.iter().enumerate().filter(|_| present.len() > 1) {
+            let new = self.single_node_volumes(spec).filter(|it| it.owner.node.is_none());
+            let (mut volumes, mut users) = (BTreeSet::from_iter(new.map(|it| it.name.clone())), vec![index]);
+            for linked in Vec::from_iter(groups.extract_if(.., |it| !it.0.is_disjoint(&volumes))) {
+                volumes.extend(linked.0);
+                users.extend(linked.1);
+            }
+            groups.push((volumes, users));
+        }
+        for (_, users) in groups.into_iter().filter(|it| it.1.len() > 1) {
+            let specs = || users.iter().map(|it| &services[*it]);
+            let suits_all = |it: &Platform| {
+                specs().all(|spec| {
+                    it.is_among(&spec.task.placement.platforms)
+                        && self.platform_obstacle(spec, std::slice::from_ref(it)).is_none()
+                })
+            };
+            let mut common = Vec::from_iter(present.iter().copied().filter(|it| suits_all(it)).cloned());
+            if let Some(wanted) =
+                specs().filter_map(|it| it.labels.requested_platform()).find(|it| common.contains(it))
+            {
+                common = vec![wanted];
+            }
+            if (1..present.len()).contains(&common.len()) {
+                users.iter().for_each(|it| services[*it].task.placement.platforms.clone_from(&common));
+            }
+        }
     }
 
     /// Warns if the image does not run on a node that the service needs.
@@ -106,6 +150,14 @@ impl Store {
         for spec in services {
             let mut wanted = Vec::from_iter(spec.labels.requested_platform());
             wanted.retain(|it| self.platform_obstacle(spec, std::slice::from_ref(it)).is_none());
+            // Only the deployment finds out whether other services or a host path rule that platform out.
+            let has_bind =
+                spec.task.container.mounts.iter().any(|it| matches!(it.kind, MountKind::Bind { .. }));
+            if has_bind || spec.task.container.volumes().next().is_some() {
+                plan.required.extend(
+                    wanted.drain(..).filter(|wanted| self.nodes().any(|it| it.engine.platform == *wanted)),
+                );
+            }
             plan.required.extend(self.bound_nodes(spec).iter().map(|it| it.engine.platform.clone()));
             let usable = BTreeSet::from_iter(
                 self.allowed_nodes(spec)
@@ -117,8 +169,7 @@ impl Store {
                 .extend(usable);
         }
         if plan.optional.is_empty() && plan.required.is_empty() {
-            let nodes = self.nodes().filter(|it| it.spec.availability != Availability::Drain);
-            plan.optional.extend(nodes.map(|it| it.engine.platform.clone()));
+            plan.optional.extend(self.nodes().map(|it| it.engine.platform.clone()));
         }
         plan.optional.retain(|it| !it.arch.is_empty() && !plan.required.contains(it));
         plan

@@ -116,7 +116,7 @@ impl TestWorld {
             total_bytes: agent.engine.capacity().memory_bytes,
             used_bytes,
             tasks,
-            service_means: BTreeMap::new(),
+            ..MemoryReport::default()
         };
         let event = Event::MemoryReported { node: agent.node, report };
         self.sim.notify_manager_at_once(self.leader().expect("the cluster has a leader"), event);

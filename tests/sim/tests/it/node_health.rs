@@ -35,6 +35,9 @@ fn broken_tunnels_are_blamed_on_their_common_node_unless_it_is_down() {
     let problems = overview(&mut world).problems.clone();
     assert_eq!(problems.len(), 1, "{problems:?}");
     assert!(problems[0].cause.contains("from host-1 to host-0 and host-2"), "{problems:?}");
+    world.restart_agent(1);
+    world.run_for(Duration::from_secs(3));
+    assert_eq!(overview(&mut world).problems, [], "the reports may be from before a reboot");
     world.power_off(1);
     world.run_for(Duration::from_secs(10));
     let states: Vec<String> = overview(&mut world).problems.iter().map(|it| it.state.clone()).collect();

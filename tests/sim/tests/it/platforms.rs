@@ -76,3 +76,51 @@ fn a_platform_that_excludes_no_node_replaces_no_task_and_an_unusable_image_is_na
         deploy(&mut world, &spec).contains("web:1 is only for linux/arm64, so no eligible node can run it")
     );
 }
+
+#[test]
+fn the_users_of_a_new_volume_agree_on_a_platform() {
+    for (offered, wanted, expected) in [
+        ("amd64 arm64", "arm64", "arm64"),
+        ("amd64 arm64", "amd64", "amd64"),
+        ("amd64", "arm64", "amd64"),
+        ("arm64", "", "arm64"),
+    ] {
+        let mut world = TestWorld::with_agents(83, 1, 1);
+        add_arm_node(&mut world);
+        let [mut init, mut db] = ["shop_init", "shop_db"].map(|it| specs::with_volumes(it, 1, &["data"]));
+        init.task.placement.platforms = platforms(offered);
+        db.labels.set_requested_platform(platforms(wanted).pop());
+        let mut stack = specs::stack("shop", &[&init, &db]);
+        stack.volumes = vec![swarm_model::VolumeSpec {
+            name: "data".to_owned(),
+            labels: [].into(),
+            scope: swarm_model::VolumeScope::Single,
+            warm_copies: 0,
+            max_lag: None,
+            host_path: None,
+        }];
+        world.command(specs::deploy_request(&stack)).unwrap();
+        for name in ["shop_init", "shop_db"] {
+            world.wait_running(name, 1);
+            let task = world.running(name).remove(0).task;
+            assert_eq!(world.agent_of(&task).engine.platform.arch, expected, "{offered}, {wanted}");
+        }
+    }
+}
+
+#[test]
+fn a_platform_whose_only_node_is_down_or_paused_is_ignored() {
+    for is_down in [true, false] {
+        let (mut world, mut spec) = (TestWorld::with_agents(84, 1, 1), specs::service("shop_app", 1));
+        add_arm_node(&mut world);
+        if is_down {
+            world.power_off(1)
+        } else {
+            world.set_availability(world.agents[1].node, swarm_model::Availability::Pause)
+        }
+        world.run_for(Duration::from_mins(1));
+        spec.labels.set_requested_platform(platforms("arm64").pop());
+        assert!(deploy(&mut world, &spec).contains("is ignored"));
+        world.wait_running("shop_app", 1);
+    }
+}

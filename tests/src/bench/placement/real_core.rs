@@ -52,12 +52,8 @@ impl<'a> RealCore<'a> {
             let tasks: BTreeMap<_, _> =
                 running.iter().map(|(task, service)| (*task, measure(*service))).collect();
             let used_bytes = tasks.values().map(|it| it.bytes).sum();
-            let report = MemoryReport {
-                total_bytes: size.memory_bytes,
-                used_bytes,
-                tasks,
-                service_means: BTreeMap::new(),
-            };
+            let report =
+                MemoryReport { total_bytes: size.memory_bytes, used_bytes, tasks, ..MemoryReport::default() };
             Event::MemoryReported { node: NodeId::from_u128(number), report }
         });
         self.manager.handle_batch(reports);

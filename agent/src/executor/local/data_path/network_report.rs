@@ -234,8 +234,10 @@ async fn is_reachable(netns: Arc<OwnedFd>, address: Ipv4Addr) -> bool {
 
 /// Resolves a service of the network as a task would, and returns a finding if the result is wrong.
 async fn check_dns(table: &NetworkTable, netns: &Arc<OwnedFd>, node: u16) -> Option<wire::Finding> {
-    let named =
-        table.services.iter().filter_map(|(id, service)| Some((&service.name, service.address?, *id)));
+    let named = table
+        .services
+        .iter()
+        .filter_map(|(id, service)| Some((&service.name, service.replica_address.or(service.address)?, *id)));
     let (name, address, service) = named.min()?;
     // Append the network's name, because the task may be on another network with a service of the same name.
     let name = &format!("{name}.{}", table.name);

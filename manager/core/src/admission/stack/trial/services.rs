@@ -101,8 +101,8 @@ impl DeploymentBuilder<'_, '_> {
         let mut spec = self.keep_earlier_translation(spec);
         if !self.is_rollback {
             self.warnings.extend(self.store.apply_platform(Arc::make_mut(&mut spec)));
-            self.warnings.extend(self.store.image_platform_warning(&spec));
         }
+        self.warnings.extend(self.store.image_platform_warning(&spec));
         Ok(spec)
     }
 

@@ -1,0 +1,3 @@
+FROM scratch
+COPY busybox socketcall /bin/
+RUN ["/bin/busybox", "--install", "-s", "/bin"]
