@@ -82,7 +82,7 @@ check_power_cut() {
 
 check_wireguard() {
   ctl cluster update --encrypt-networks=true
-  eventually prints 'Encryption: everything' ctl cluster info
+  eventually prints 'Encryption everything' ctl cluster info
   store encrypted
   serves row encrypted
   for node in 1 2; do prints 'wg-crypt' lab run "$node" ps -e -o args; done

@@ -5,7 +5,7 @@ services:
     image: shop
     init: true
     restart: always
-    command: [sh, -c, "echo P:/:db/ >/proxy.conf; exec httpd -f -c /proxy.conf"]
+    command: nc -ll -p 80 -e nc db 80
     ports: ["8080:80"]
     deploy: {placement: {constraints: [node.hostname==node-1]}}
   db:

@@ -16,6 +16,9 @@ use crate::observed::fleet::{AgentContact, Liveness};
 use crate::observed::{ObservedState, StatusChange};
 use crate::store::Store;
 
+/// A slow host that has just booted connects long before its network is set up.
+const MAX_MESH_SETUP: std::time::Duration = std::time::Duration::from_secs(30);
+
 impl Leader {
     /// Opens a session for a node of the cluster, replacing the node's older session.
     pub fn open_session(
@@ -40,7 +43,7 @@ impl Leader {
             cx.now,
         );
         facts.has_expired_certificate = false;
-        facts.session_since = cx.now;
+        facts.mesh_since = cx.now + MAX_MESH_SETUP;
         // Discard the old health report, because the new agent may be a version that never sends one.
         if facts.health.take().is_some() {
             self.health_changed(node, cx);
@@ -173,7 +176,7 @@ impl Leader {
             AgentMessage::HostsReachable(nodes) => self.on_probes_succeeded(&nodes, cx),
             AgentMessage::HostsUnreachable(nodes) => self.on_probes_failed(&nodes, node),
             AgentMessage::FilesReceived(version) => self.dispatcher.acknowledge_files(node, version),
-            AgentMessage::MeshApplied(version) => self.dispatcher.acknowledge_mesh(node, version),
+            AgentMessage::MeshApplied(version) => self.on_mesh_applied(node, version, cx),
             AgentMessage::NetworksApplied(version) => self.dispatcher.acknowledge_networks(node, version),
             AgentMessage::RoutesApplied(applied) => self.dispatcher.acknowledge_routes(node, applied),
             AgentMessage::Traffic(entries) => self.on_traffic(node, entries, cx),
@@ -189,6 +192,11 @@ impl Leader {
         let services = self.observed.memory.record(node, report, cx.store, cx.now);
         self.observed.measure_shortage(node, cx.store, cx.now);
         self.planner.memory_reported(node, services, &self.observed.memory, cx.now);
+    }
+
+    fn on_mesh_applied(&mut self, node: NodeId, version: swarm_model::TableVersion, cx: &Context<'_>) {
+        self.observed.node_facts.entry(node).and_modify(|it| it.mesh_since = it.mesh_since.min(cx.now));
+        self.dispatcher.acknowledge_mesh(node, version);
     }
 
     fn on_traffic(&mut self, node: NodeId, entries: Vec<RouteTraffic>, cx: &mut Context<'_>) {

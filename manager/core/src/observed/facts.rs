@@ -30,7 +30,8 @@ pub(crate) struct NodeFacts {
     pub encryption: Option<EncryptionReport>,
     /// The counts in the last memory report.
     pub oom_kills: Option<BTreeMap<swarm_model::TaskId, u64>>,
-    pub session_since: Timestamp,
+    /// When the node first programmed its mesh in this session, or until then the time by which it should have.
+    pub mesh_since: Timestamp,
     pub memory_shortage: Option<super::oom_kills::MemoryShortage>,
     /// The last health report in the current session.
     pub health: Option<super::node_health::ReceivedHealth>,

@@ -85,10 +85,10 @@ impl ObservedState {
     /// Whether other nodes should get replies from this node through the tunnel.
     pub fn expects_tunnel_to(&self, node: NodeId) -> bool {
         // A host can lose its power and return without ever being marked as down.
-        let connected = self.node_facts.get(&node).map_or(Timestamp::ZERO, |it| it.session_since);
+        let set_up = self.node_facts.get(&node).map_or(Timestamp::ZERO, |it| it.mesh_since);
         self.is_responsive(node)
             && self.fleet.shutdown_notice(node).is_none()
-            && self.fleet.last_contact(node).since(self.fleet.state_since(node).max(connected))
+            && self.fleet.last_contact(node).since(self.fleet.state_since(node).max(set_up))
                 >= TUNNEL_SETUP_GRACE
     }
 
