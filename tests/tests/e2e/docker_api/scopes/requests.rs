@@ -337,6 +337,10 @@ fn images(method: &str, own: &Objects, target: &Objects) -> Vec<Case> {
             case!(Rejected, GetImageDefaultsRequest, service_id: target.service_id.clone(), digest: target.digest()),
             case!(Filtered, GetImageDefaultsRequest, service_id: own.service_id.clone(), digest: target.digest()),
         ],
+        "Combine" => vec![
+            case!(Expected::Omitted, CombineImagesRequest, digests: vec![target.digest()], names: vec![own.name("combined")]),
+        ],
+        "PlanBuild" => vec![case!(Expected::Omitted, PlanBuildRequest, services: vec![target.spec.clone()])],
         "Tag" => {
             let mut cases =
                 by_name(&|it| case!(Rejected, TagImageRequest, source: it, target: own.name("copy")));
