@@ -45,9 +45,13 @@ pub(crate) fn allow_huge_pages() {
 }
 
 /// Finds the start and end of the system heap in `/proc/self/maps`. mimalloc never allocates in that range.
+///
+/// The heap can have several lines. Linux 6.1 also labels the program's zeroed data as the heap if no gap follows it.
 fn find_heap_range(maps: &str) -> Option<(usize, usize)> {
-    let line = maps.lines().find(|line| line.ends_with("[heap]"))?;
-    let (start, end) = line.split(' ').next()?.split_once('-')?;
+    let lines = maps.lines().filter(|line| line.ends_with("[heap]"));
+    let mut ranges = lines.filter_map(|line| line.split(' ').next()?.split_once('-'));
+    let (start, end) = ranges.next()?;
+    let end = ranges.next_back().map_or(end, |last| last.1);
     Some((usize::from_str_radix(start, 16).ok()?, usize::from_str_radix(end, 16).ok()?))
 }
 
@@ -122,6 +126,13 @@ mod tests {
                     7f0000000000-7f0000021000 rw-p 00000000 00:00 0\n";
         assert_eq!(find_heap_range(maps), Some((0x55d0_c900_0000, 0x55d0_c902_1000)));
         assert_eq!(find_heap_range(""), None);
+    }
+
+    #[test]
+    fn a_heap_of_several_mappings_is_found_whole() {
+        let maps = "555557a00000-555557a0c000 rw-p 00000000 00:00 0 [heap]\n\
+                    555557a0c000-555557a2d000 rw-p 00000000 00:00 0 [heap]\n";
+        assert_eq!(find_heap_range(maps), Some((0x5555_57a0_0000, 0x5555_57a2_d000)));
     }
 
     /// Mixes system blocks from before the switch with mimalloc blocks. The global allocator is not affected.
