@@ -1,3 +1,5 @@
 FROM scratch
-COPY busybox socketcall /bin/
+ARG TARGETARCH
+COPY $TARGETARCH/ /bin/
+COPY $TARGETARCH/busybox /opt/probe/cat
 RUN ["/bin/busybox", "--install", "-s", "/bin"]

@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # The checks of tools/test-servers, in order. The first deploys compose.yaml for the others. Node 1 is the manager, with
-# Debian 13 and shop_web. Node 2 has Debian 12 and shop_db.
+# Debian 13 and shop_web, on x86-64 or arm64. Node 2 has Debian 12 and shop_db, on x86-64.
 # shellcheck disable=SC2034 # tools/test-servers reads it.
 checks=(deployment apparmor needrestart memory reboot power_cut wireguard)
 
@@ -30,19 +30,46 @@ check_deployment() {
   ctl up
   store deployed
   serves row deployed
-  for node in 1 2; do lab run "$node" journalctl -u swarmd | lacks 'other software'; done
+  for node in 1 2; do
+    lab run "$node" journalctl -u swarmd | lacks 'other software'
+    # Without address randomization, Linux 6.1 shows the heap as two mappings.
+    lab run "$node" setarch -R swarmd --version
+  done
+}
+
+# exempt NODE SCRIPT OPTION...: runs the script in a container with the options. Neither the container's command nor the
+# script may get the host's profile for /opt/probe/cat.
+exempt() {
+  local status=0
+  ctl service create --quiet --name exempt --init --constraint "node.hostname==node-$1" "${@:3}" shop \
+    sh -c '/opt/probe/cat /etc/hosts >/hosts; exec sleep 1d'
+  ctl exec exempt sh -exc "grep -q localhost /hosts; /opt/probe/cat /etc/hosts >/dev/null
+    /opt/probe/cat /proc/self/attr/current | grep -Fx 'swarm-permissive (enforce)'; $2" || status=$?
+  ctl service rm exempt
+  return $status
 }
 
 check_apparmor() {
   for service in web db; do
-    prints '^swarm-default .enforce. 13 $' ctl exec "shop_$service" sh -c 'cat /proc/self/attr/current; socketcall; echo $?'
+    prints '^swarm-default .enforce. (aarch64|13) $' ctl exec "shop_$service" sh -c \
+      'cat /proc/self/attr/current; uname -m | grep aarch64 || { socketcall; echo $?; }'
+  done
+  for node in 1 2; do
+    lab run "$node" 'install -D /bin/busybox /opt/probe/cat && apparmor_parser --replace --skip-cache' \
+      <<<'profile probe /opt/probe/cat flags=(attach_disconnected) { file, deny /etc/hosts r, }'
+    prints 'Permission denied' lab run "$node" /opt/probe/cat /etc/hosts
+    pid=$(lab run "$node" "pgrep -ox 'nc|httpd'")
+    prints '^swarm-default' lab run "$node" cat "/proc/$pid/attr/current"
+    exempt "$node" true --security-opt seccomp=unconfined
+    exempt "$node" 'mkdir /a; mount -t tmpfs none /a; mount -o remount,ro /a; mount --bind /bin /a; umount /a' --cap-add SYS_ADMIN
+    exempt "$node" "grep -q PATH= /proc/$pid/environ; ls /proc/$pid/root/bin/busybox; kill -0 $pid" --pid host --cap-add SYS_PTRACE
   done
 }
 
 check_needrestart() {
   for node in 1 2; do
     pid=$(lab run "$node" systemctl show -p MainPID swarmd)
-    lab run "$node" 'cd /usr/lib/x86_64-linux-gnu && cp libgcc_s.so.1 new && mv new libgcc_s.so.1 && needrestart -l -r a' 2>&1 |
+    lab run "$node" 'cd /usr/lib/*-linux-gnu && cp libgcc_s.so.1 new && mv new libgcc_s.so.1 && needrestart -l -r a' 2>&1 |
       lacks "uninitialized|no LSB tags|Can't exec"
     [ "$(lab run "$node" systemctl show -p MainPID swarmd)" = "$pid" ]
   done
