@@ -159,8 +159,6 @@ activate() {
   wait_for_cloud_init
   # The output is captured, so that a lost connection cannot interrupt the package manager.
   output=$(install_package "$1" 2>&1 9>&-) || fail "cannot install the package: $output"
-  # The tarball has no script that does this; see deploy/packaging/after-install.sh.
-  [ ! -w /etc/needrestart/conf.d ] || echo "\$nrconf{override_rc}{qr(^swarmd)} = 0; push @{\$nrconf{blacklist}}, qr(^/\$);" >/etc/needrestart/conf.d/swarmd.conf
   systemctl daemon-reload
   systemctl enable --quiet swarmd
   runs_staged || systemctl restart swarmd 9>&- || fail "swarmd does not start: $(journalctl -u swarmd -n 10 -o cat)"
