@@ -52,8 +52,9 @@ const MAX_ERROR_BYTES: u64 = 1_024;
 const HELD_FD: i32 = 0;
 
 /// A handle to a helper process that keeps a descriptor open across daemon restarts. Dropping it kills nothing.
+/// It has the pidfd and the PID.
 #[derive(Debug)]
-pub struct FdHolder(OwnedFd);
+pub struct FdHolder(OwnedFd, i32);
 
 impl FdHolder {
     /// Finds a holder that this daemon or an earlier daemon started.
@@ -74,7 +75,7 @@ impl FdHolder {
         let title = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
         title
             .starts_with(format!("swarm-shim {}", resource.process_title()).as_bytes())
-            .then_some(Self(process))
+            .then_some(Self(process, pid))
     }
 
     /// Starts a holder with a copy of `file`. The holder runs `subcommand` unless that is empty.
@@ -103,8 +104,8 @@ impl FdHolder {
         };
         let found = Self::open(id.pid, resource).filter(|_| spawner.cgroup().member_pids().contains(&id.pid));
         match found.ok_or_else(start_error).and_then(|found| found.duplicate_fd()) {
-            Ok(_) => Ok(Self(process)),
-            Err(error) => Self(process).kill().and(Err(error)),
+            Ok(_) => Ok(Self(process, id.pid)),
+            Err(error) => Self(process, id.pid).kill().and(Err(error)),
         }
     }
 
@@ -123,6 +124,21 @@ impl FdHolder {
     pub fn terminate(&self) {
         // This fails only if the process has exited.
         let _ = pidfd_send_signal(&self.0, Signal::TERM);
+    }
+
+    /// Kills the processes that the holder's subcommand has started, and waits for their exit. Fails if there are none.
+    pub fn kill_children(&self) -> io::Result<()> {
+        let children = || fs::read_to_string(format!("/proc/{0}/task/{0}/children", self.1));
+        let open = |pid: &str| pidfd_open(Pid::from_raw(pid.parse().ok()?)?, PidfdFlags::empty()).ok();
+        let listed = children()?;
+        let mut found = Vec::from_iter(listed.split_whitespace().filter_map(|it| Some((it, open(it)?))));
+        // A PID may have been reused before its pidfd was opened.
+        let current = children()?;
+        found.retain(|(pid, _)| current.split_whitespace().any(|it| it == *pid));
+        if found.is_empty() {
+            return Err(io::ErrorKind::NotFound.into());
+        }
+        found.iter().try_for_each(|it| kill_and_wait(it.1.as_fd()))
     }
 
     /// Kills the holder and waits for its exit. This closes the held file unless another process has it open.

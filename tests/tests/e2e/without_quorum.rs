@@ -208,9 +208,11 @@ fn a_rebooted_worker_serves_its_routes_and_stores_keys_only_on_request() {
 fn a_hung_proxy_is_replaced_by_a_daemon_that_started_without_a_manager() {
     let mut cluster = Cluster::start(2).with_demo();
     cluster.ctl_ok(
-        "service create --name web --constraint node.role==worker --route open.test:80,tls=off demo:1",
+        "service create --name web --constraint node.role==worker --route open.test:80,tls=off --route tls.test:80 demo:1",
     );
-    let saved = cluster.data(2).join("agent/state/routes.pb");
+    let (saved, mut https) =
+        (cluster.data(2).join(SAVED_ROUTES), RouteClient::https(&cluster, 2, "tls.test"));
+    https.wait("/");
     RouteClient::http(cluster.address(2), "open.test").wait("/");
     // The file has the task once it has a later route.
     cluster.ctl_ok("service create --name later --replicas 0 --route later.test:80,tls=off demo:1");
@@ -221,12 +223,18 @@ fn a_hung_proxy_is_replaced_by_a_daemon_that_started_without_a_manager() {
     );
     cluster.kill(1);
     cluster.kill_and_restart(2);
-    let hung = swarm_tests::e2e::proxy_pids(&cluster, 2);
-    cluster.run_on(2, &format!("kill -STOP {}", hung[0]));
-    swarm_tests::e2e::poll_until(
-        "another proxy runs",
-        || swarm_tests::e2e::proxy_pids(&cluster, 2),
-        |it| !it.is_empty() && *it != hung,
-    );
+    let freeze = |others: &[i32]| {
+        let hung = swarm_tests::e2e::proxy_pids(&cluster, 2);
+        others.iter().chain(&hung).for_each(|pid| cluster.run_on(2, &format!("kill -STOP {pid}")));
+        swarm_tests::e2e::poll_until(
+            "another proxy runs",
+            || swarm_tests::e2e::proxy_pids(&cluster, 2),
+            |it| it.iter().any(|pid| !hung.contains(pid)),
+        );
+    };
+    // The supervisor has the keys, which are not saved.
+    freeze(&[]);
+    https.wait("/");
+    freeze(&cluster.helpers(2, "supervises the HTTP proxy"));
     RouteClient::http(cluster.address(2), "open.test").wait("/");
 }

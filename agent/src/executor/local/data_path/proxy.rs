@@ -51,13 +51,8 @@ enum DisconnectReason {
 /// Keeps the proxy running and configured until the agent stops.
 pub async fn run(data_path: Arc<DataPath>) {
     let (node, desired_routes) = (Arc::clone(&data_path.node), data_path.desired_routes.subscribe());
-    let mut controller = ProxyController {
-        data_path,
-        node: Arc::clone(&node),
-        desired_routes,
-        is_upgraded: false,
-        has_stopped_hung_proxy: false,
-    };
+    let mut controller =
+        ProxyController { data_path, node: Arc::clone(&node), desired_routes, is_upgraded: false, hangs: 0 };
     let keep = async {
         loop {
             if let Err(error) = controller.serve().await {
@@ -75,13 +70,14 @@ struct ProxyController {
     desired_routes: watch::Receiver<Option<Arc<RouteTable>>>,
     /// Whether the supervisor has accepted this daemon's executable. Until then, each new connection offers it again.
     is_upgraded: bool,
-    has_stopped_hung_proxy: bool,
+    /// The number of proxies in a row that have hung.
+    hangs: u32,
 }
 
 impl ProxyController {
     /// Handles one connection to the proxy, or waits for the next table if no proxy is needed.
     async fn serve(&mut self) -> Result<(), String> {
-        if self.has_stopped_hung_proxy {
+        if self.hangs > 0 && self.node.runtime.fd_holder(HeldResource::Proxy).is_none() {
             super::saved_routes::use_without_manager(&self.data_path).await;
         }
         let has_routes =
@@ -102,7 +98,8 @@ impl ProxyController {
             () = liveness::wait_until_hung(&node, &netns, &reports) => Ok(DisconnectReason::Hung),
         };
         node.managers.reports.demand.set(BTreeSet::new());
-        self.has_stopped_hung_proxy = matches!(ended, Ok(DisconnectReason::Hung));
+        let earlier_hangs = if reports.load(Ordering::Relaxed) > 0 { 0 } else { self.hangs };
+        self.hangs = if matches!(ended, Ok(DisconnectReason::Hung)) { earlier_hangs + 1 } else { 0 };
         match ended? {
             DisconnectReason::Unused => {
                 // Clients notice that their connections are closed only while the proxy's interface exists.
@@ -111,8 +108,20 @@ impl ProxyController {
                 self.with_network(stop_proxy).await
             }
             DisconnectReason::Closed => Err("the proxy exited unexpectedly".to_owned()),
-            DisconnectReason::Hung => stop_supervisor(&self.node)
+            DisconnectReason::Hung => self
+                .stop_hung_proxy()
                 .and(Err("the proxy stopped responding and is being restarted".to_owned())),
+        }
+    }
+
+    /// Until a manager sends a table, only the supervisor has one with the keys. It gets one chance to start a new proxy.
+    fn stop_hung_proxy(&self) -> Result<(), String> {
+        let keeps_supervisor = self.hangs == 1 && self.desired_routes.borrow().is_none();
+        let supervisor = self.node.runtime.fd_holder(HeldResource::Proxy).filter(|_| keeps_supervisor);
+        if supervisor.is_some_and(|it| it.kill_children().is_ok()) {
+            Ok(())
+        } else {
+            stop_supervisor(&self.node)
         }
     }
 
