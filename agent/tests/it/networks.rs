@@ -31,7 +31,13 @@ fn table() -> NetworkTable {
     let endpoint = |number: u8| {
         (
             address(number),
-            Endpoint { node: 1, service, name: format!("web.{number}"), hostname: String::new() },
+            Endpoint {
+                node: 1,
+                service,
+                name: format!("web.{number}"),
+                hostname: String::new(),
+                outdated_nodes: [].into(),
+            },
         )
     };
     let web = NetworkService {

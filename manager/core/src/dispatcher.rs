@@ -14,6 +14,7 @@ mod mesh;
 mod networks;
 mod promotion;
 mod published_targets;
+mod released_addresses;
 mod request_drains;
 mod route_backends;
 mod routes;

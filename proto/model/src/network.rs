@@ -174,6 +174,9 @@ pub struct Endpoint {
     /// The container's host name, which it may announce to its peers. Empty if unknown.
     #[serde(default)]
     pub hostname: String,
+    /// The indexes of the cut-off nodes that know this address as another service's. Their tasks cannot connect to it.
+    #[serde(skip)]
+    pub outdated_nodes: BTreeSet<u16>,
 }
 
 /// A service's names and addresses on one network.

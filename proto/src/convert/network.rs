@@ -25,7 +25,8 @@ messages! {
         from_wire { endpoints: BTreeMap::new(), services: BTreeMap::new() }
     }
     Endpoint as NetworkEndpoint {
-        node: named("internal node number"), service as service_id, name, hostname;
+        node: named("internal node number"), service as service_id, name, hostname,
+        outdated_nodes: named("internal node number");
         to_wire { address: String::new(), removed: false }
     }
     NetworkService {

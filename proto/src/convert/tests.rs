@@ -244,8 +244,13 @@ fn a_mesh_delta_round_trips() {
 fn a_networks_delta_round_trips() {
     let address = |last| std::net::Ipv4Addr::new(10, 128, 4, last);
     let id = model::ServiceId::from_u128;
-    let endpoint =
-        model::Endpoint { node: 3, service: id(1), name: "web.2".to_owned(), hostname: "zk2".to_owned() };
+    let endpoint = model::Endpoint {
+        node: 3,
+        service: id(1),
+        name: "web.2".to_owned(),
+        hostname: "zk2".to_owned(),
+        outdated_nodes: [2].into(),
+    };
     let service = model::NetworkService {
         name: "web".to_owned(),
         aliases: ["www".to_owned()].into(),

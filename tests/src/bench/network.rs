@@ -82,6 +82,7 @@ fn measure(hosts: &DevNetwork, options: &Options) -> anyhow::Result<Report> {
         services: BTreeMap::from([(SERVICE, [SERVER].into())]),
         avoided_ports: [].into(),
         held_ports: [].into(),
+        blocked_clients: [].into(),
         affinity_services: [].into(),
     };
     let mut report = Report::new(&["NETWORK", "FIGURE", "OF"]);

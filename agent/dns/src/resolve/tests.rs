@@ -31,6 +31,7 @@ pub fn sample_table() -> NetworkTable {
     let (web, db) = (ServiceId::from_u128(1), ServiceId::from_u128(2));
     let endpoint = |service, name: &str| Endpoint {
         node: 1,
+        outdated_nodes: [].into(),
         service,
         name: name.to_owned(),
         hostname: name.replace(".1", "").replace(".", ""),
@@ -186,8 +187,13 @@ fn shared_zone(stacks: &[(&str, u8)], edit: impl Fn(&mut NetworkTable)) -> Arc<Z
     let mut table = NetworkTable { endpoints: BTreeMap::new(), services: BTreeMap::new(), ..sample_table() };
     for &(stack, last) in stacks {
         let (id, address) = (ServiceId::from_u128(last.into()), Ipv4Addr::new(10, 128, 0, last));
-        let endpoint =
-            Endpoint { node: 1, service: id, name: format!("{stack}_db.1"), hostname: "pg".to_owned() };
+        let endpoint = Endpoint {
+            node: 1,
+            service: id,
+            name: format!("{stack}_db.1"),
+            hostname: "pg".to_owned(),
+            outdated_nodes: [].into(),
+        };
         table.endpoints.insert(address, endpoint);
         table.services.insert(id, service(&format!("{stack}_db"), &["db"], None, [address].into()));
     }

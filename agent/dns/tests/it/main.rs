@@ -25,7 +25,16 @@ fn network(tasks: &[&str]) -> BTreeMap<NetworkId, Arc<NetworkTable>> {
     let service = ServiceId::from_u128(1);
     let endpoint = |(last, name): (u32, &&str)| {
         let address = Ipv4Addr::from_bits(Ipv4Addr::new(10, 128, 0, 1).to_bits() + last);
-        (address, Endpoint { node: 1, service, name: (*name).to_owned(), hostname: String::new() })
+        (
+            address,
+            Endpoint {
+                node: 1,
+                service,
+                name: (*name).to_owned(),
+                hostname: String::new(),
+                outdated_nodes: [].into(),
+            },
+        )
     };
     let table = NetworkTable {
         name: "app".to_owned(),

@@ -7,8 +7,8 @@ use ipnet::{Ipv4Net, Ipv6Net};
 use swarm_model::{MAX_BACKENDS, Protocol};
 
 use super::balancer_rules::{
-    self, BACKENDS_MAP, CONNECTIONS_SET, HELD_SET, IPV6_SUBNETS, PORT_BACKENDS_MAP, REFUSED_SET, SERVED_KEYS,
-    SERVED_MAP, SERVICES_SET, UDP_SERVICES,
+    self, BACKENDS_MAP, BLOCKED_SET, CONNECTIONS_SET, HELD_SET, IPV6_SUBNETS, PORT_BACKENDS_MAP, REFUSED_SET,
+    SERVED_KEYS, SERVED_MAP, SERVICES_SET, UDP_SERVICES,
 };
 use crate::backend_slots;
 use crate::conntrack;
@@ -36,6 +36,7 @@ pub struct Balancer {
     services: BTreeMap<Ipv4Addr, Vec<Ipv4Addr>>,
     ports: PortBackends,
     held_ports: BTreeSet<SocketAddrV4>,
+    blocked_clients: BTreeSet<Ipv4Addr>,
     /// The IPv6 subnets of the task's networks, as elements of [`IPV6_SUBNETS`].
     ipv6_subnets: BTreeSet<Element>,
     /// Whether the kernel's table may differ from this struct.
@@ -57,6 +58,7 @@ impl Balancer {
             services,
             ports: PortBackends::new(),
             held_ports: BTreeSet::new(),
+            blocked_clients: BTreeSet::new(),
             ipv6_subnets,
             stale: true,
         };
@@ -114,6 +116,22 @@ impl Balancer {
         let released: Vec<Element> = released.map(|it| held_element(&it)).collect();
         crate::nft::delete_expiring(&mut self.netfilter_socket, &self.table, HELD_SET, &released)
             .or_else(|_| self.reload())
+    }
+
+    /// Replaces the blocked clients in `subnet`.
+    pub fn block_clients(
+        &mut self,
+        subnet: Ipv4Net,
+        wanted: &BTreeSet<Ipv4Addr>,
+    ) -> Result<(), NetlinkError> {
+        let mut changes = SetChanges::default();
+        for it in self.blocked_clients.extract_if(.., |it| subnet.contains(it) && !wanted.contains(it)) {
+            changes.replace(BLOCKED_SET, Some(address_element(it)), None);
+        }
+        for it in wanted.iter().filter(|it| self.blocked_clients.insert(**it)) {
+            changes.replace(BLOCKED_SET, None, Some(address_element(*it)));
+        }
+        if changes.is_empty() { Ok(()) } else { self.commit(&changes) }
     }
 
     /// Removes the services outside `subnets`.
@@ -252,6 +270,7 @@ impl Balancer {
         }
         record_port_changes(&mut changes, &PortBackends::new(), &self.ports);
         changes.add.insert(HELD_SET, self.held_ports.iter().map(held_element).collect());
+        changes.add.insert(BLOCKED_SET, self.blocked_clients.iter().copied().map(address_element).collect());
         changes.add.insert(IPV6_SUBNETS, self.ipv6_subnets.iter().cloned().collect());
         changes.add.insert(UDP_SERVICES, udp_services.into_iter().map(address_element).collect());
         let mut transaction = Transaction::new();

@@ -32,6 +32,8 @@ pub const SERVICES_SET: &str = "services";
 /// The addresses and ports whose SYN packets are dropped, so that clients retry. Elements expire, because the daemon or
 /// the managers may fail before they remove them.
 pub const HELD_SET: &str = "held";
+/// The clients whose new connections to this task are dropped, because they are meant for an earlier user of its address.
+pub const BLOCKED_SET: &str = "blocked";
 
 /// The set of the task's IPv6 subnets. No other IPv6 state is needed, because IPv6 addresses end in IPv4 addresses.
 pub const IPV6_SUBNETS: &str = "ipv6_subnets";
@@ -64,6 +66,7 @@ pub fn balancer_table() -> Table {
             on_overlay().destination_in(Equal, SERVED_KEYS).goto(&balancer_chain_name(1)),
         ]
     };
+    let block = on_overlay().source_in(Equal, BLOCKED_SET).local_destination().drop();
     let held = || on_overlay().tcp_syn().endpoint_in(HELD_SET);
     let refuse = || {
         [
@@ -87,6 +90,7 @@ pub fn balancer_table() -> Table {
             set(PORT_BACKENDS_MAP, &[Ipv4, Port, Index], SetValue::Fields(&[Ipv4])),
             set(SERVICES_SET, &[Ipv4], SetValue::None),
             set(HELD_SET, &[Ipv4, Protocol, Port], SetValue::Expiring(NetworkService::MAX_HOLD_TIME)),
+            set(BLOCKED_SET, &[Ipv4], SetValue::None),
             set(UDP_SERVICES, &[Ipv4], SetValue::Dynamic),
             set(CONNECTIONS_SET, &[Ipv4], SetValue::Dynamic),
             set(REFUSED_SET, &[Ipv4], SetValue::Dynamic),
@@ -101,8 +105,14 @@ pub fn balancer_table() -> Table {
                 -100,
                 redirect_dns.into_iter().chain(balance()),
             ),
-            // Balances traffic from containers nested in this task.
-            Chain::base("nat_prerouting", "nat", HookPoint::Prerouting, -100, balance()),
+            // Balances traffic from containers nested in this task. Only the first packet of a flow passes this chain.
+            Chain::base(
+                "nat_prerouting",
+                "nat",
+                HookPoint::Prerouting,
+                -100,
+                [block].into_iter().chain(balance()),
+            ),
             Chain::base("output", "filter", HookPoint::Output, 0, refuse()),
             Chain::base("forward", "filter", HookPoint::Forward, 0, refuse()),
         ],

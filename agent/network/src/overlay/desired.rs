@@ -28,6 +28,8 @@ pub struct Overlay {
     pub avoided_ports: BTreeSet<SocketAddrV4>,
     /// The TCP ports whose new connections wait. A hold ends by itself after [`swarm_model::NetworkService::MAX_HOLD_TIME`].
     pub held_ports: BTreeSet<SocketAddrV4>,
+    /// The tasks from which a task accepts no new connections, by that task's address.
+    pub blocked_clients: BTreeMap<Ipv4Addr, BTreeSet<Ipv4Addr>>,
 }
 
 impl Overlay {
@@ -47,6 +49,7 @@ impl Overlay {
             affinity_services: after.affinity_services.clone(),
             avoided_ports: after.avoided_ports.clone(),
             held_ports: after.held_ports.clone(),
+            blocked_clients: after.blocked_clients.clone(),
             ..*after
         }
     }

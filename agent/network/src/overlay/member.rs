@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use swarm_model::Protocol;
 
+use super::Overlay;
 use super::balancer::{self, Balancer};
 use super::primary::PrimaryNetwork;
 use crate::listeners::ListenerScanner;
@@ -21,6 +22,8 @@ pub struct OverlayMember {
     pub(super) balancer: Balancer,
     /// The interface index of the task's bridge port in each overlay network, by the network's numeric ID.
     pub(super) bridge_ports: BTreeMap<u16, u32>,
+    /// The task's address in each network that it has joined.
+    pub(super) addresses: BTreeMap<u16, Ipv4Addr>,
     pub(super) primary_network: Option<PrimaryNetwork>,
 }
 
@@ -38,8 +41,14 @@ impl OverlayMember {
             route_socket,
             balancer: Balancer::open(netfilter)?,
             bridge_ports: BTreeMap::new(),
+            addresses: BTreeMap::new(),
             primary_network: None,
         })
+    }
+
+    pub(super) fn block_clients(&mut self, network: u16, overlay: &Overlay) -> Result<(), NetlinkError> {
+        let wanted = self.addresses.get(&network).and_then(|it| overlay.blocked_clients.get(it));
+        self.balancer.block_clients(overlay.subnet, wanted.unwrap_or(&BTreeSet::new()))
     }
 
     pub(super) fn set_primary(&mut self, primary: PrimaryNetwork) -> Result<(), OverlayError> {

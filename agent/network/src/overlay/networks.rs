@@ -141,6 +141,7 @@ impl Overlays {
             let own = chosen.iter().map(|(address, backends)| (*address, Some(backends)));
             let ports = member.balancer.replace_ports(overlay.subnet, port_backends(task, overlay));
             let ports = ports.and(member.balancer.hold_ports(&overlay.held_ports));
+            let ports = ports.and(member.block_clients(number, overlay));
             let applied = member.balancer.apply(&services.clone().into_iter().chain(own).collect());
             match ports.and(member.balancer.release_ports(overlay.subnet, &overlay.held_ports)).and(applied) {
                 Ok(dropped) => removed.extend(dropped),
@@ -198,6 +199,8 @@ impl Overlays {
         services.extend(affinity_backends(task, overlay, &changed_services(None, overlay)));
         let member =
             self.members.get_mut(task).ok_or_else(|| TaskError::NotAttached { name: task.to_owned() })?;
+        member.addresses.insert(number, address);
+        member.block_clients(number, overlay)?;
         let address = Ipv4Net::new(address, subnet.prefix_len()).expect("the length is that of a network");
         let port = segment.connect(&mut member.route_socket, member.netns.as_fd(), address)?;
         member.bridge_ports.insert(number, port);

@@ -41,6 +41,7 @@ pub fn empty_overlay() -> Overlay {
         services: BTreeMap::new(),
         avoided_ports: [].into(),
         held_ports: [].into(),
+        blocked_clients: [].into(),
         affinity_services: BTreeSet::new(),
     }
 }
@@ -665,5 +666,25 @@ fn a_reused_source_port_does_not_lead_to_a_lost_task() {
         lose(world, &[(Some(NETWORK_NUMBER), address(0))], 0);
         drop(first);
         Connection::read_greeting(connect()).unwrap().echo("another task").unwrap();
+    });
+}
+
+#[test]
+fn a_task_accepts_no_connections_from_its_blocked_clients() {
+    with_network(2, |world, net| {
+        let connect = |from: &Task, to, millis| {
+            from.within(|| Connection::open(task_endpoint(address(to)), Duration::from_millis(millis)))
+        };
+        let [outdated, current, _other] =
+            [(2, 1), (2, 2), (1, 3)].map(|(node, number)| net.start_task(world, node, number));
+        net.overlay.blocked_clients.insert(address(0), [address(1)].into());
+        let server = net.start_task(world, 1, 0);
+        assert_eq!(connect(&outdated, 0, 200).err().map(|it| it.kind()), Some(io::ErrorKind::TimedOut));
+        for (from, to) in [(&current, 0), (&outdated, 3), (&server, 1)] {
+            connect(from, to, 30_000).unwrap().echo("not blocked").unwrap();
+        }
+        net.overlay.blocked_clients.clear();
+        net.apply(world);
+        connect(&outdated, 0, 30_000).expect("the block is lifted");
     });
 }

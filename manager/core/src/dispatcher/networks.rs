@@ -15,6 +15,7 @@ use swarm_model::{
 
 use super::connection_holds::HeldPorts;
 use super::mesh::{MAX_ENTRIES_PER_SECOND, MAX_SEND_INTERVAL, MESSAGE_OVERHEAD_ENTRIES};
+use super::released_addresses::ReleasedAddresses;
 use crate::interface::{Effect, SessionId};
 use crate::store::Store;
 
@@ -31,6 +32,9 @@ pub(crate) struct NetworkDispatcher {
     /// Removed services that are still in the store. Other services may take over their names and addresses.
     removed_services: BTreeMap<NetworkId, BTreeSet<ServiceId>>,
     held_ports: HeldPorts,
+    released: ReleasedAddresses,
+    /// Whether a node has connected or disconnected, which may change the rows of reused addresses.
+    are_reused_rows_dirty: bool,
     nodes: BTreeMap<NodeId, AgentSync>,
     /// The nodes that have unsent changes or an unacknowledged message.
     pending_nodes: BTreeSet<NodeId>,
@@ -71,6 +75,8 @@ impl NetworkDispatcher {
             members: BTreeMap::new(),
             removed_services: BTreeMap::new(),
             held_ports: HeldPorts::new(),
+            released: ReleasedAddresses::default(),
+            are_reused_rows_dirty: false,
             nodes: BTreeMap::new(),
             pending_nodes: BTreeSet::new(),
             next_send_at: Timestamp::ZERO,
@@ -83,11 +89,17 @@ impl NetworkDispatcher {
             AgentSync { session, sent_version: None, acked_version: 0, pending_changes: BTreeMap::new() },
         );
         self.pending_nodes.insert(node);
+        self.are_reused_rows_dirty |= self.released.addresses().next().is_some();
     }
 
     pub fn disconnect(&mut self, node: NodeId) {
         self.nodes.remove(&node);
         self.pending_nodes.remove(&node);
+        self.are_reused_rows_dirty |= self.released.addresses().next().is_some();
+    }
+
+    pub fn forget_node(&mut self, node: NodeId) {
+        self.released.forget_node(node);
     }
 
     pub fn resend_all(&mut self, node: NodeId) {
@@ -120,7 +132,16 @@ impl NetworkDispatcher {
             }
             if changed && is_present {
                 self.mark_removed_rows(*network);
+            } else if changed {
+                self.released.record((*network, *address), task.service, self.pending_version());
             }
+        }
+    }
+
+    fn mark_reused_rows(&mut self, store: &Store) {
+        let is_reused = |it: &(NetworkId, Ipv4Addr)| store.task_by_address(it.0, it.1).is_some();
+        for (network, address) in Vec::from_iter(self.released.addresses().filter(is_reused)) {
+            self.mark_row(network, NetworkRow::Endpoint(address));
         }
     }
 
@@ -201,6 +222,7 @@ impl NetworkDispatcher {
         let Some(sync) = self.nodes.get_mut(&node) else { return };
         if version.epoch == self.epoch && sync.sent_version == Some(version.number) {
             sync.acked_version = version.number;
+            self.released.acknowledge(node, version.number);
             if sync.pending_changes.is_empty() {
                 self.pending_nodes.remove(&node);
             }
@@ -214,7 +236,8 @@ impl NetworkDispatcher {
     }
 
     pub fn next_flush(&self) -> Option<Timestamp> {
-        self.pending_nodes.iter().any(|node| self.nodes[node].is_send_due()).then_some(self.next_send_at)
+        let is_due = self.pending_nodes.iter().any(|node| self.nodes[node].is_send_due());
+        (is_due || self.are_reused_rows_dirty).then_some(self.next_send_at)
     }
 
     pub fn flush(
@@ -227,16 +250,25 @@ impl NetworkDispatcher {
         if now < self.next_send_at {
             return;
         }
+        if std::mem::take(&mut self.are_reused_rows_dirty) {
+            self.mark_reused_rows(store);
+        }
+        let due: Vec<NodeId> =
+            self.pending_nodes.iter().filter(|node| self.nodes[node].is_send_due()).copied().collect();
+        if due.is_empty() {
+            return;
+        }
+        self.released.prune(&self.members);
         let mut rows = RowCache {
             store,
             select_backends,
+            released: &self.released,
+            cut_off_nodes: self.cut_off_nodes(),
             held_ports: &self.held_ports,
             services: BTreeMap::new(),
             tables: BTreeMap::new(),
         };
         let mut entries = 0;
-        let due: Vec<NodeId> =
-            self.pending_nodes.iter().filter(|node| self.nodes[node].is_send_due()).copied().collect();
         for node in due {
             let Some(sync) = self.nodes.get_mut(&node) else { continue };
             self.last_version += 1;
@@ -260,6 +292,15 @@ impl NetworkDispatcher {
         }
         let cost = Duration::from_micros(entries * 1_000_000 / MAX_ENTRIES_PER_SECOND);
         self.next_send_at = now + cost.min(MAX_SEND_INTERVAL);
+    }
+
+    /// Returns the members that get no tables now, for each network with released addresses.
+    fn cut_off_nodes(&self) -> BTreeMap<NetworkId, Vec<NodeId>> {
+        let of_network = |network: NetworkId| {
+            let members = self.members.get(&network).into_iter().flat_map(BTreeMap::keys);
+            (network, members.filter(|it| !self.nodes.contains_key(it)).copied().collect())
+        };
+        BTreeSet::from_iter(self.released.addresses().map(|it| it.0)).into_iter().map(of_network).collect()
     }
 }
 
@@ -287,6 +328,8 @@ struct RowCache<'a> {
     store: &'a Store,
     select_backends: BackendSelector<'a>,
     held_ports: &'a HeldPorts,
+    released: &'a ReleasedAddresses,
+    cut_off_nodes: BTreeMap<NetworkId, Vec<NodeId>>,
     services: BTreeMap<(NetworkId, ServiceId), Option<NetworkService>>,
     tables: BTreeMap<NetworkId, Arc<NetworkTable>>,
 }
@@ -302,7 +345,8 @@ impl RowCache<'_> {
             match row {
                 NetworkRow::Endpoint(address) => {
                     let task = self.store.task_by_address(id, address);
-                    endpoints.insert(address, task.and_then(|task| build_endpoint(self.store, task)));
+                    endpoints
+                        .insert(address, task.and_then(|task| self.endpoint_row(network, address, task)));
                 }
                 NetworkRow::Service(service) => {
                     drop(services.insert(service, self.service_row(network, service)))
@@ -320,7 +364,7 @@ impl RowCache<'_> {
         let attached = self.store.services_on_network(&network.spec.name).map(|service| service.id);
         let services: BTreeSet<ServiceId> = attached.chain(tasks().map(|(_, task)| task.service)).collect();
         let endpoints =
-            tasks().filter_map(|(address, task)| Some((address, build_endpoint(self.store, task)?)));
+            tasks().filter_map(|(address, task)| Some((address, self.endpoint_row(network, address, task)?)));
         let table = Arc::new(NetworkTable {
             name: network.spec.name.clone(),
             number: network.number,
@@ -340,6 +384,22 @@ impl RowCache<'_> {
         table
     }
 
+    fn endpoint_row(
+        &self,
+        network: &Network,
+        address: Ipv4Addr,
+        task: &Task,
+    ) -> Option<swarm_model::Endpoint> {
+        let cut_off = self.cut_off_nodes.get(&network.id).into_iter().flatten().copied();
+        let mut outdated = self.released.outdated_nodes((network.id, address), task.service, cut_off);
+        // The clients of a static address mean whatever has that address.
+        let is_static =
+            |it: &ServiceSpec| it.task.container.chosen_addresses.contains_key(&network.spec.name);
+        outdated.retain(|_| !self.store.spec_of(task).is_some_and(is_static));
+        let outdated_nodes = outdated.into_iter().filter_map(|it| Some(self.store.node(it)?.index)).collect();
+        build_endpoint(self.store, task, outdated_nodes)
+    }
+
     fn service_row(&mut self, network: &Network, id: ServiceId) -> Option<NetworkService> {
         let found = self.services.entry((network.id, id));
         let build = || {
@@ -353,7 +413,11 @@ impl RowCache<'_> {
     }
 }
 
-fn build_endpoint(store: &Store, task: &Task) -> Option<swarm_model::Endpoint> {
+fn build_endpoint(
+    store: &Store,
+    task: &Task,
+    outdated_nodes: BTreeSet<u16>,
+) -> Option<swarm_model::Endpoint> {
     let service = &store.service_record(task.service)?.service;
     let name = format!("{}.{}", service.spec.name, task.slot);
     let node = store.node(task.node?)?;
@@ -373,7 +437,7 @@ fn build_endpoint(store: &Store, task: &Task) -> Option<swarm_model::Endpoint> {
     let given = container.and_then(|it| it.hostname.as_deref());
     let hostname =
         given.map_or_else(|| task.default_hostname(), |given| facts.expand_fields(given).unwrap_or_default());
-    Some(swarm_model::Endpoint { node: node.index, service: task.service, name, hostname })
+    Some(swarm_model::Endpoint { node: node.index, service: task.service, name, hostname, outdated_nodes })
 }
 
 /// Builds a service's row, or returns `None` if the service is not on the network. During an update, only tasks of an

@@ -39,7 +39,10 @@ fn expected_table(world: &mut TestWorld, name: &str) -> NetworkTable {
     let endpoint = |(task, name, _): &(Arc<swarm_model::Task>, String, String)| {
         let node = nodes[&task.node.expect("it has an address")];
         let (service, hostname) = (task.service, task.id.hostname());
-        (address(task), swarm_model::Endpoint { node, service, name: name.clone(), hostname })
+        (
+            address(task),
+            swarm_model::Endpoint { node, service, name: name.clone(), hostname, outdated_nodes: [].into() },
+        )
     };
     let services = services.iter().map(|service| {
         let running = world.running(&service.spec.name);
@@ -410,4 +413,45 @@ fn a_container_needs_its_port_and_static_address_only_when_it_starts() {
     assert_eq!(world.update(container("new", false).into()).service.ports[0].published, Some(8080));
     world.wait_running("new", 1);
     assert!(world.running("new")[0].task.networks.values().eq([&Ipv4Addr::new(10, 9, 0, 77)]));
+}
+
+#[test]
+fn a_cut_off_node_is_kept_from_the_addresses_that_it_knows_as_another_services() {
+    for reuser in ["new", "old"] {
+        let mut world = TestWorld::with_agents(209, 1, 2);
+        let id = create_network(&mut world, "small", Some("10.9.0.0/29")).network.id;
+        let on_host = |name, replicas, host: usize| {
+            let mut spec =
+                ServiceSpec { endpoint_mode: EndpointMode::Dnsrr, ..service_on(name, replicas, &["small"]) };
+            spec.task.placement.constraints = vec![specs::constraint(&format!("node.hostname==host-{host}"))];
+            spec.on_node_loss = Some(swarm_model::OnNodeLoss::Wait);
+            spec
+        };
+        world.run_service(&on_host("client", 1, 1), 1);
+        world.run_service(&on_host("old", 2, 0), 2);
+        world.create(&on_host("new", 0, 0));
+        world.run_for(Duration::from_secs(2));
+        let (known, index) =
+            (world.agents[1].networks[&id].clone(), world.node(world.agents[1].node).node.index);
+        world.stop_agent(1);
+        world.update(on_host("old", 0, 0).into());
+        world.run_for(Duration::from_secs(10));
+        // The first two tasks take the addresses that were never used.
+        for replicas in [2, 0, 2] {
+            world.update(on_host(reuser, replicas, 0).into());
+            world.run_for(Duration::from_secs(10));
+        }
+        world.wait_running(reuser, 2);
+        let mut reused = 0;
+        for (address, endpoint) in &world.agents[0].networks[&id].endpoints {
+            let is_misled = known.endpoints.get(address).is_some_and(|it| it.service != endpoint.service);
+            assert_eq!(endpoint.outdated_nodes, BTreeSet::from_iter(is_misled.then_some(index)), "{address}");
+            reused += usize::from(is_misled);
+        }
+        assert_eq!(reused, if reuser == "new" { 2 } else { 0 });
+        world.restart_agent(1);
+        world.run_until("the block is lifted", |world| {
+            world.agents[0].networks[&id].endpoints.values().all(|it| it.outdated_nodes.is_empty())
+        });
+    }
 }

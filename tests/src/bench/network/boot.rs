@@ -65,6 +65,7 @@ fn overlay(network: u32) -> anyhow::Result<Overlay> {
         services: [(address(network, 2), tasks().map(|(address, _)| address).collect())].into(),
         avoided_ports: [].into(),
         held_ports: [].into(),
+        blocked_clients: [].into(),
         affinity_services: [].into(),
     })
 }

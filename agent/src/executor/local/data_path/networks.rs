@@ -4,7 +4,7 @@
 //! A task's shim keeps the networks' namespaces and the task's DNS sockets open, so they outlive this process. The next
 //! agent reclaims them, and no packet or query is lost.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, OnceLock};
@@ -154,7 +154,12 @@ fn network_error(table: &NetworkTable, error: &dyn std::error::Error) -> String 
 
 fn to_overlay(table: &NetworkTable) -> Overlay {
     let services = table.services.values();
+    let tasks_on = |nodes: &BTreeSet<u16>| {
+        table.endpoints.iter().filter(|it| nodes.contains(&it.1.node)).map(|it| *it.0).collect()
+    };
+    let reused = table.endpoints.iter().filter(|it| !it.1.outdated_nodes.is_empty());
     Overlay {
+        blocked_clients: reused.map(|(address, it)| (*address, tasks_on(&it.outdated_nodes))).collect(),
         subnet: table.subnet,
         ipv6_subnet: table.ipv6_subnet,
         encrypted: table.encrypted,

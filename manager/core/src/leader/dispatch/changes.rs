@@ -50,6 +50,7 @@ impl Dispatcher {
     }
 
     pub fn node_removed(&mut self, node: &Node, fleet: &Fleet, cx: &mut Context<'_>) {
+        self.networks.forget_node(node.id);
         self.set_manager_address(node.id, None, fleet, cx.effects);
         self.close_session(node.id);
         self.mesh.remove_node(node.index);

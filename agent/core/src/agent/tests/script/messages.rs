@@ -158,7 +158,13 @@ fn network_table(nodes: &[&str]) -> NetworkTable {
     let service = ServiceId::from_u128(1);
     let endpoint = |node: &&str| {
         let node: u8 = node.parse().unwrap();
-        let endpoint = Endpoint { node: node.into(), service, name: String::new(), hostname: String::new() };
+        let endpoint = Endpoint {
+            node: node.into(),
+            service,
+            name: String::new(),
+            hostname: String::new(),
+            outdated_nodes: [].into(),
+        };
         (Ipv4Addr::new(10, 128, 4, node), endpoint)
     };
     let endpoints: BTreeMap<_, _> = nodes.iter().map(endpoint).collect();

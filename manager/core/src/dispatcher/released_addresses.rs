@@ -1,0 +1,75 @@
+//! Remembers which service had a released network address, until every node on the network has learned of the release.
+//!
+//! A node that is cut off from the managers still sends that service's connections to the address. The records are not
+//! replicated, so a new leader knows only the releases of its own term.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
+use swarm_model::{NetworkId, NodeId, ServiceId};
+
+const MAX_RECORDS: usize = 16_384;
+
+#[derive(Debug, Default)]
+pub(super) struct ReleasedAddresses {
+    releases: BTreeMap<(NetworkId, Ipv4Addr), Release>,
+    /// The newest table version that each node has acknowledged, also in an earlier session.
+    acked_versions: BTreeMap<NodeId, u64>,
+}
+
+#[derive(Debug)]
+struct Release {
+    /// `None` if several services have had the address.
+    service: Option<ServiceId>,
+    /// The first table version without the last of those tasks.
+    version: u64,
+}
+
+impl ReleasedAddresses {
+    pub fn record(&mut self, address: (NetworkId, Ipv4Addr), service: ServiceId, version: u64) {
+        if let Some(release) = self.releases.get_mut(&address) {
+            *release = Release { service: release.service.filter(|it| *it == service), version };
+        } else if self.releases.len() < MAX_RECORDS {
+            self.releases.insert(address, Release { service: Some(service), version });
+        }
+    }
+
+    pub fn acknowledge(&mut self, node: NodeId, version: u64) {
+        self.acked_versions.insert(node, version);
+    }
+
+    pub fn addresses(&self) -> impl Iterator<Item = (NetworkId, Ipv4Addr)> {
+        self.releases.keys().copied()
+    }
+
+    /// Returns those of `nodes` that may still take the address for that of another service than `service`.
+    pub fn outdated_nodes(
+        &self,
+        address: (NetworkId, Ipv4Addr),
+        service: ServiceId,
+        nodes: impl Iterator<Item = NodeId>,
+    ) -> Vec<NodeId> {
+        let Some(release) = self.releases.get(&address).filter(|it| it.service != Some(service)) else {
+            return Vec::new();
+        };
+        nodes.filter(|node| self.acked_version(*node) < release.version).collect()
+    }
+
+    /// Forgets the releases that all nodes on their network have acknowledged.
+    pub fn prune<T>(&mut self, members: &BTreeMap<NetworkId, BTreeMap<NodeId, T>>) {
+        let networks = BTreeSet::from_iter(self.addresses().map(|it| it.0));
+        let oldest_version = |network| members.get(&network)?.keys().map(|it| self.acked_version(*it)).min();
+        let oldest =
+            BTreeMap::from_iter(networks.into_iter().filter_map(|it| Some((it, oldest_version(it)?))));
+        self.releases
+            .retain(|(network, _), release| oldest.get(network).is_some_and(|it| *it < release.version));
+    }
+
+    pub fn forget_node(&mut self, node: NodeId) {
+        self.acked_versions.remove(&node);
+    }
+
+    fn acked_version(&self, node: NodeId) -> u64 {
+        self.acked_versions.get(&node).copied().unwrap_or(0)
+    }
+}
