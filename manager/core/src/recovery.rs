@@ -16,12 +16,9 @@ use swarm_model::{
 use crate::admission::node::{NewNode, new_node};
 use crate::interface::{CheckpointState, LogEntry, RecoveredState, StoredObject};
 use crate::store::{
-    Action, ApplyError, DecodeError, Payload, PayloadError, StateCapture, Store, addresses, checkpoint_time,
+    Action, ApplyError, DecodeError, MIN_RAFT_JUMP, Payload, PayloadError, StateCapture, Store, addresses,
+    checkpoint_time,
 };
-
-/// Recovery raises the Raft index and term by at least this much, to exceed any values that the old cluster reached. It
-/// equals 40 years of one election every 0.3 s, or five days of 10,000 entries a second.
-const MIN_RAFT_JUMP: u64 = 1 << 32;
 
 /// The cluster state that was read from one manager's log or from a backup.
 #[derive(Debug)]

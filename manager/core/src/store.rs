@@ -60,7 +60,11 @@ pub(crate) use tables::checkpoint_time;
 pub use tables::first_raft_id;
 pub use tombstones::RemovedNodes;
 pub(crate) use volumes::CopyGroup;
-pub(crate) use volumes::{VolumeLocation, volumes_of_slot};
+pub(crate) use volumes::VolumeLocation;
 
 /// The node label with the addresses at which visitors reach the node, separated by commas.
 pub(crate) const ADDRESS_LABEL: &str = "swarm.public-address";
+
+/// Recovery raises the Raft index and term by at least this much, to exceed any values that the old cluster reached. It
+/// equals 40 years of one election every 0.3 s, or five days of 10,000 entries a second.
+pub(crate) const MIN_RAFT_JUMP: u64 = 1 << 32;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use swarm_model::ServiceSpec;
 use swarm_proto::v1;
 
 use crate::container::{Container, ContainerState, exit_code, is_up, project_of, replica_count, short_name};
@@ -67,11 +68,16 @@ impl ProjectState {
             slots.entry(task.slot).or_default().push(task);
         }
         let missing = (replica_count(service) as usize).saturating_sub(slots.len());
+        let spec = service
+            .spec
+            .as_ref()
+            .filter(|_| missing > 0)
+            .and_then(|it| ServiceSpec::try_from(it.clone()).ok());
         let first = slots
             .keys()
             .next_back()
             .copied()
-            .filter(|_| crate::container::has_containers(service))
+            .filter(|_| spec.is_some_and(|it| it.leaves_slot_gaps()))
             .unwrap_or(1);
         let free: Vec<u32> = (first..).filter(|slot| !slots.contains_key(slot)).take(missing).collect();
         slots.extend(free.into_iter().map(|slot| (slot, Vec::new())));
@@ -85,5 +91,36 @@ impl ProjectState {
             let has_run = is_up(task) || exit_code(task).is_some();
             has_run && (task.slot, Some(task.revision)) == (slot, revision)
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_model::{Mount, MountKind, ServiceMode, SystemFields};
+
+    use super::*;
+
+    #[test]
+    fn a_replica_without_a_task_has_the_number_that_the_managers_will_give_it() {
+        let bind =
+            Mount { kind: MountKind::bind("/data".to_owned()), target: "/data".to_owned(), read_only: false };
+        let container = v1::ContainerSpec {
+            image: Some(v1::ImageRef { name: "web:1".to_owned(), ..Default::default() }),
+            ..Default::default()
+        };
+        let task = v1::TaskSpec { container: Some(container), ..Default::default() };
+        let plain = v1::ServiceSpec { name: "web".to_owned(), task: Some(task), ..Default::default() };
+        for (mounts, expected) in [(vec![], [2, 3]), (vec![bind], [1, 2])] {
+            let mut spec = ServiceSpec::try_from(plain.clone()).unwrap();
+            spec.mode = ServiceMode::Replicated { replicas: 2 };
+            spec.labels.set_has_containers(true);
+            spec.task.container.mounts = mounts;
+            let service = v1::Service { spec: Some((&spec).into()), ..Default::default() };
+            let state = ProjectState {
+                tasks: vec![v1::Task { slot: 2, ..Default::default() }],
+                ..Default::default()
+            };
+            assert_eq!(Vec::from_iter(state.containers_of(&service).iter().map(|it| it.slot)), expected);
+        }
     }
 }

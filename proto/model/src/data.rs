@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Mount, MountKind, NodeId, Service, ServiceSpec};
+use crate::{Mount, MountKind, NodeId, Service, ServiceSpec, SystemFields, TemplateContext};
 
 /// Host directories that hold sockets, devices and kernel interfaces, but no persistent data.
 const SYSTEM_DIRECTORIES: [&str; 5] = ["/dev", "/proc", "/run", "/sys", "/var/run"];
@@ -39,6 +39,24 @@ pub struct DataOwner {
 }
 
 impl ServiceSpec {
+    /// Returns the volumes named after the slot (`data-{{.Task.Slot}}`). Only their nodes track them, not the store.
+    pub fn volumes_of_slot(&self, slot: u32) -> impl Iterator<Item = String> {
+        let name_in =
+            |slot, name| TemplateContext { slot, ..TemplateContext::example(self) }.expand_fields(name);
+        let names = self.task.container.templated_volumes();
+        let names =
+            names.filter(move |name| !name.contains(".Node") && name_in(1, *name) != name_in(2, *name));
+        names.filter_map(move |name| name_in(slot, name))
+    }
+
+    /// Whether a new slot gets the number after the highest, as in Compose. A slot with its own data must get that data back.
+    pub fn leaves_slot_gaps(&self) -> bool {
+        let writes_to_host = |it: &Mount| it.holds_data() && matches!(it.kind, MountKind::Bind { .. });
+        self.labels.has_containers()
+            && !self.task.container.mounts.iter().any(writes_to_host)
+            && self.volumes_of_slot(1).next().is_none()
+    }
+
     /// Returns the configured policy. The default is `Wait` if a task would leave data on its node, and `Fence` if all
     /// data is on a server. Global services always wait, because their tasks belong to their nodes.
     pub fn on_node_loss(&self) -> OnNodeLoss {

@@ -106,8 +106,10 @@ fn newer_data_from_a_relocation_since_the_backup_is_reported_and_protected() {
     for volume in ["data", "kv-1"] {
         cluster.wait_text(4, "status", 1, &format!("swarmctl volume move --adopt {volume} node-3"));
     }
-    cluster.wait_text(4, "service ps --no-trunc db", 0, "newer");
-    cluster.wait_output(4, "exec db true", |it| it.code != 0);
+    for name in ["db", "kv"] {
+        cluster.wait_text(4, &format!("service ps --no-trunc {name}"), 0, "newer");
+        cluster.wait_output(4, &format!("exec {name} true"), |it| it.code != 0);
+    }
     cluster.wait_text(4, "service rm db", 0, "");
     cluster.ctl_at(4, "volume prune --all --force").assert_exit(1, "newer data");
     for volume in ["data", "kv-1"] {

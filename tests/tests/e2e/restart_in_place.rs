@@ -123,6 +123,7 @@ fn the_task_ends_when_the_policy_allows_no_restart(shop: &Project) {
     exit_with(shop, "replaced", 3);
     wait_for_text(shop, "status", 1, "exit code 3; the restart policy allows no more restarts");
     shop.wait_for(&format!("{INSPECT_RESTARTS} done.1"), "0 complete\n");
+    shop.wait_for(&format!("{INSPECT_RESTARTS} limited.1"), "1 failed\n");
     shop.wait_for("logs --raw replaced", "run 1\nrun 1\n");
     // As in Docker, a container that completed or used up its attempts keeps its files for its next start.
     for name in ["shop_limited", "shop_done"] {

@@ -9,7 +9,6 @@ use swarm_model::{DesiredState, Node, NodeId, Service, Volume, VolumeScope};
 use super::{Admission, AdmissionDecision, AdmittedCommand, Claims, Command, CommandSubject};
 use crate::placement::MovePlanner;
 use crate::store::Action;
-use crate::store::volumes_of_slot;
 use crate::views::{ApiError, VolumeView, lookup};
 
 /// The default downtime limit of a move. It suffices whenever the kernel reports the volume's changed files.
@@ -58,7 +57,7 @@ impl MoveVolume {
             }
         };
         if let Some(missing) =
-            volumes_of_slot(&service.spec, slot).find(|it| !admission.volume_reports.has_volume(to.id, it))
+            service.spec.volumes_of_slot(slot).find(|it| !admission.volume_reports.has_volume(to.id, it))
         {
             return Err(ApiError::FailedPrecondition(format!(
                 "{} has no copy of volume {missing}",

@@ -19,7 +19,7 @@ use super::{
     MAX_SPEC_BYTES, MAX_TASKS, autoscale, data_rule, name_taken_error, proxy_ports, route_access,
 };
 use crate::orchestrator::{self, cron};
-use crate::store::{Action, ServiceUpdate, volumes_of_slot};
+use crate::store::{Action, ServiceUpdate};
 use crate::views::{ApiError, ResourceKind, ServiceView, lookup};
 pub(super) use revisions::is_paused;
 
@@ -279,13 +279,12 @@ impl Admission<'_> {
     /// Finds, for each slot, the node that has the data which an earlier service wrote to the slot's volumes.
     fn find_earlier_data(&self, spec: &ServiceSpec) -> Result<BTreeMap<u32, DataOwner>, ApiError> {
         // Search beyond the current replica count, so that slots added by later scaling find their data too.
-        let has_slots = spec.mode.slot_count().is_some()
-            && spec.keeps_data()
-            && volumes_of_slot(spec, 1).next().is_some();
+        let has_slots =
+            spec.mode.slot_count().is_some() && spec.keeps_data() && spec.volumes_of_slot(1).next().is_some();
         data_rule::check_binds_reachable(self.store, spec)?;
         let mut owners = data_rule::previous_data_nodes(self.store, spec);
         for slot in (1..=MAX_SEARCHED_SLOTS).filter(|_| has_slots) {
-            for name in volumes_of_slot(spec, slot) {
+            for name in spec.volumes_of_slot(slot) {
                 let holders = self
                     .volume_reports
                     .nodes_with_volume(&name)

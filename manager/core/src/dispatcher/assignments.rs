@@ -274,7 +274,7 @@ fn volume_sources(store: &Store, spec: &TaskSpec, node: NodeId) -> BTreeMap<Stri
 /// Returns the ownership epoch of each per-slot volume by name, if the task's node owns the slot's data.
 fn slot_volume_epochs(service: &swarm_model::Service, task: &Task) -> impl Iterator<Item = (String, u64)> {
     let owner = service.data.get(&task.slot).filter(|owner| owner.node == task.node);
-    let names = crate::store::volumes_of_slot(&service.spec, task.slot);
+    let names = service.spec.volumes_of_slot(task.slot);
     names.filter_map(move |name| Some((name, owner?.epoch)))
 }
 

@@ -1,15 +1,16 @@
 //! The volumes that nodes report, and the progress of their moves and warm copies.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_model::{
-    AgentMessage, CopyProgress, DataOwner, MoveKey, MoveState, NodeId, NodeVolumes, SnapshotVersion, TaskId,
-    Timestamp, Volume, VolumeOrders, VolumeScope, VolumeSize,
+    AgentMessage, CopyProgress, DataOwner, MoveKey, MoveState, NodeId, NodeVolumes, Service, SnapshotVersion,
+    TaskId, Timestamp, Volume, VolumeOrders, VolumeScope, VolumeSize,
 };
 
 use super::LIVENESS_CHECK_INTERVAL;
-use crate::store::{Action, Store};
+use crate::store::{Action, MIN_RAFT_JUMP, Store};
 
 /// The leader's view of volumes. It is not replicated, because nodes report again to a new leader.
 #[derive(Debug, Default)]
@@ -108,28 +109,55 @@ impl ObservedVolumes {
         let outdated = reported.filter(|it| self.node_with_newer_copy(it).is_some());
         let writers =
             outdated.filter_map(|it| Some(store.writers_on(it.owner.node?, vec![&it.name]))).flatten();
+        let is_reported =
+            |name: &String| self.nodes.get(&node).is_some_and(|it| it.epochs.contains_key(name));
+        let slots = store.slot_volumes().filter(|(name, service, slot)| {
+            is_reported(name) && self.node_with_newer_slot_copy(name, service, *slot, store).is_some()
+        });
+        let of_slots = slots.flat_map(|(_, service, slot)| store.tasks_of_slot(service.id, slot));
+        let writers = writers.chain(of_slots.filter(|it| it.is_live() && it.node.is_some()));
         self.outdated_writers.extend(Vec::from_iter(writers.map(|it| it.id)));
     }
 
     /// Like [`Self::node_with_newer_copy`], for all per-replica volumes. Returns the node by volume name.
     pub fn newer_slot_copies(&self, store: &Store) -> BTreeMap<String, NodeId> {
-        let mut newest: BTreeMap<&str, (u64, NodeId)> = BTreeMap::new();
-        for (node, report) in &self.nodes {
-            for (name, epoch) in &report.epochs {
-                let known = newest.entry(name).or_insert((*epoch, *node));
-                *known = (*known).max((*epoch, *node));
-            }
-        }
-        let newer = store.slot_volumes().filter_map(|(name, service, slot)| {
-            let ((epoch, node), owner) = (*newest.get(&*name)?, service.data.get(&slot)?);
-            // Services that share a name may each have their own data, on different nodes.
-            let is_newer = owner.node.is_some_and(|owner| owner != node)
-                && epoch > owner.epoch
-                && store.volume(&name).is_none()
-                && store.volume_users(&name).len() == 1;
-            is_newer.then_some((name, node))
-        });
-        newer.collect()
+        let newer = |(name, service, slot): (String, &Arc<Service>, u32)| {
+            self.node_with_newer_slot_copy(&name, service, slot, store).map(|node| (name, node))
+        };
+        store.slot_volumes().filter_map(newer).collect()
+    }
+
+    /// Returns an outdated per-replica volume of the slot, and the node with its newer data.
+    pub fn outdated_slot_volume(
+        &self,
+        service: &Service,
+        slot: u32,
+        store: &Store,
+    ) -> Option<(String, NodeId)> {
+        service.spec.volumes_of_slot(slot).find_map(|name| {
+            self.node_with_newer_slot_copy(&name, service, slot, store).map(|node| (name, node))
+        })
+    }
+
+    fn node_with_newer_slot_copy(
+        &self,
+        name: &str,
+        service: &Service,
+        slot: u32,
+        store: &Store,
+    ) -> Option<NodeId> {
+        // Without a recovery in between, a newer epoch is that of another service that used the same name.
+        let precedes_recovery = |epoch: u64| store.applied_index().saturating_sub(epoch) >= MIN_RAFT_JUMP;
+        let owner = service.data.get(&slot).filter(|it| precedes_recovery(it.epoch))?;
+        let epochs = self.nodes.iter().filter_map(|(node, report)| Some((*report.epochs.get(name)?, *node)));
+        let (epoch, node) = epochs.max()?;
+        // Services that share a name may each have their own data, on different nodes.
+        let is_newer = owner.node.is_some_and(|owner| owner != node)
+            && epoch > owner.epoch
+            && precedes_recovery(epoch)
+            && store.volume(name).is_none()
+            && store.volume_users(name).len() == 1;
+        is_newer.then_some(node)
     }
 
     /// Returns a node with a standby copy that has not reported and may have become owner after the restored backup.

@@ -77,6 +77,7 @@ fn reported_outcome(task: &SlotTask<'_>, service: &Service) -> Option<Outcome> {
         oom_killed: status.oom_killed,
         ran_since: observed.ran_since,
         is_unstartable: status.is_unstartable,
+        restarts: status.restarts.map(|it| swarm_model::ContainerRestarts { is_waiting: false, ..it }),
         ..Outcome::new(state, observed.since, cause)
     })
 }

@@ -301,7 +301,12 @@ fn outdated_volume_problem(view: &LeaderView<'_>, volume: &Volume) -> Option<Pro
 
 fn outdated_slot_problems(view: &LeaderView<'_>) -> impl Iterator<Item = Problem> {
     let outdated = view.observed.volumes.newer_slot_copies(view.store).into_iter();
-    outdated.filter_map(|(name, node)| {
+    let is_awaited = |name: &str| {
+        view.store.slot_of_volume(name).is_some_and(|(service, slot)| {
+            view.store.tasks_of_slot(service.id, slot).any(|it| it.is_live() && it.node.is_none())
+        })
+    };
+    outdated.filter(move |it| !is_awaited(&it.0)).filter_map(|(name, node)| {
         Some(outdated_data_problem(view, &name, view.newer_data_reason(&name, node)?))
     })
 }

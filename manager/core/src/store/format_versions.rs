@@ -53,7 +53,7 @@
 //!   and unset variables, which clients omit in older formats (`empty_values` in the model).
 //! - 16: the conversion of transient mounts; expected ports and second tries; groups of warm volumes; DNS names;
 //!   dead disks; restores on the leader; verified volumes; held jobs; the images that a cluster backup lacks;
-//!   images with several platforms; the retention of tags.
+//!   images with several platforms; the retention of tags; the restarts of finished tasks.
 
 #[macro_use]
 mod macros;
@@ -434,8 +434,10 @@ structs! {
         state, exit_code, oom_killed, reason, at, ran_since,
         #[since(14, "permanent start failures")] is_unstartable,
         #[since(14, "typed failure causes")] cause,
-        #[since(15, "served ports")] served_ports
+        #[since(15, "served ports")] served_ports,
+        #[since(16, "")] restarts
     }
+    ContainerRestarts { count, short_runs, is_waiting, last_exit_code, last_oom_killed }
 }
 enums! {
     DesiredState { Ready, Running, Shutdown, Remove }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use swarm_model::{DesiredState, Mount, Service, ServiceKind, ServiceMode};
 
-use super::{Store, volumes_of_slot};
+use super::Store;
 
 impl Store {
     /// Returns the other services of the stack that may be members together with `service`.
@@ -25,7 +25,7 @@ impl Store {
             self.fellow_members(service).chain(may_be_member(service).then_some(service)).collect();
         services.sort_by_key(|it| &it.spec.name);
         let slots = |service: &'a Service| {
-            let is_per_slot = volumes_of_slot(&service.spec, 1).next().is_some();
+            let is_per_slot = service.spec.volumes_of_slot(1).next().is_some();
             let wanted = self.tasks_of_service(service.id).filter(|it| it.desired <= DesiredState::Shutdown);
             let slots: BTreeSet<u32> = wanted.map(|it| it.slot).collect();
             slots.into_iter().take(if is_per_slot { usize::MAX } else { 1 }).map(move |slot| (service, slot))

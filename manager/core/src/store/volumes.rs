@@ -13,20 +13,10 @@ pub(crate) use warm_groups::CopyGroup;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use swarm_model::{
-    Mount, MountKind, NodeId, Service, ServiceSpec, Task, TemplateContext, Volume, VolumeScope,
-};
+use swarm_model::{Mount, MountKind, NodeId, Service, ServiceSpec, Task, Volume, VolumeScope};
 
 use super::Store;
 use super::indexes::PER_TASK_VOLUME_KEY;
-
-/// Returns the volumes named after the slot (`data-{{.Task.Slot}}`). Only their nodes track them, not the store.
-pub(crate) fn volumes_of_slot(spec: &ServiceSpec, slot: u32) -> impl Iterator<Item = String> {
-    let name_in = |slot, name| TemplateContext { slot, ..TemplateContext::example(spec) }.expand_fields(name);
-    let names = spec.task.container.templated_volumes();
-    let names = names.filter(move |name| !name.contains(".Node") && name_in(1, *name) != name_in(2, *name));
-    names.filter_map(move |name| name_in(slot, name))
-}
 
 /// The nodes on which a spec's tasks may run, given its volumes that exist on only one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -108,7 +98,7 @@ impl Store {
         self.services_using_volume(PER_TASK_VOLUME_KEY).flat_map(|service| {
             let of_slot = move |slot: &u32| {
                 let slot = *slot;
-                volumes_of_slot(&service.spec, slot).map(move |name| (name, service, slot))
+                service.spec.volumes_of_slot(slot).map(move |name| (name, service, slot))
             };
             service.data.keys().flat_map(of_slot)
         })

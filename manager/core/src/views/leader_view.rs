@@ -279,6 +279,7 @@ impl LeaderView<'_> {
                 exit_code: outcome.exit_code,
                 oom_killed: outcome.oom_killed,
                 is_unstartable: outcome.is_unstartable,
+                restarts: outcome.restarts,
                 ..TaskStatus::new(outcome.state, outcome.at)
             };
         }

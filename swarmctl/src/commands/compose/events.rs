@@ -56,7 +56,7 @@ pub async fn run(client: &Client, project: &ProjectArgs, args: &ComposeEventsArg
     }
 }
 
-/// A task that has ended has no restart count, which would look like another start.
+/// Before state format 16, a task that has ended has no restart count, which would look like another start.
 fn with_known_restarts(task: &v1::Task, before: Option<&v1::Task>) -> v1::Task {
     let mut task = task.clone();
     if let Some(before) = before.filter(|_| task.has_ended()) {

@@ -3,13 +3,23 @@
 //! A state from a cluster backup can name an owner that has since been replaced, e.g. by a failover to a warm copy. Only the nodes
 //! know that, from the epochs of the tasks that they ran.
 
-use swarm_model::{NodeState, ServiceSpec};
+use swarm_model::{NodeState, Service, ServiceSpec, TaskId};
 
 use super::PlanDraft;
 use crate::scheduler::reason::BlockReason;
 
+/// Returns why none of the tasks may be placed. If only some slots are outdated, their tasks are removed from `tasks`.
+pub(super) fn outdated_data_reason(
+    service: &Service,
+    spec: &ServiceSpec,
+    tasks: &mut Vec<TaskId>,
+    draft: &mut PlanDraft<'_>,
+) -> Option<BlockReason> {
+    outdated_volume_reason(spec, draft).or_else(|| drop_outdated_slots(service, tasks, draft))
+}
+
 /// Returns why a task of the spec must not be placed on the owner of its volumes, if there is a reason.
-pub(super) fn outdated_volume_reason(spec: &ServiceSpec, draft: &PlanDraft<'_>) -> Option<BlockReason> {
+fn outdated_volume_reason(spec: &ServiceSpec, draft: &PlanDraft<'_>) -> Option<BlockReason> {
     let (reports, store) = (&draft.observed.volumes, draft.store);
     store.single_node_volumes(spec).find_map(|volume| {
         let name = &volume.name;
@@ -40,4 +50,22 @@ pub(super) fn outdated_volume_reason(spec: &ServiceSpec, draft: &PlanDraft<'_>) 
             "abandons any newer data on that node",
         ))
     })
+}
+
+/// Removes the tasks whose per-replica volume is outdated, and returns why if no task is left.
+fn drop_outdated_slots(
+    service: &Service,
+    tasks: &mut Vec<TaskId>,
+    draft: &mut PlanDraft<'_>,
+) -> Option<BlockReason> {
+    let (reports, store) = (&draft.observed.volumes, draft.store);
+    service.spec.task.container.templated_volumes().next()?;
+    let outdated = |slot| reports.outdated_slot_volume(service, slot, store);
+    let (name, _) = service.data.keys().find_map(|slot| outdated(*slot))?;
+    // The slot of a new task is known once its creation is committed.
+    if tasks.iter().any(|it| store.task(*it).is_none()) {
+        draft.waiting_services.push(service.id);
+    }
+    tasks.retain(|it| store.task(*it).is_some_and(|it| outdated(it.slot).is_none()));
+    tasks.is_empty().then(|| BlockReason::new(format!("another node has a newer copy of volume {name}")))
 }

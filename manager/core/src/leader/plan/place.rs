@@ -9,7 +9,7 @@ use swarm_model::{
 };
 
 use super::allocate::{AddressShortage, TaskLocations};
-use super::outdated_volumes::outdated_volume_reason;
+use super::outdated_volumes::outdated_data_reason;
 use super::{PlanDraft, Planner};
 use crate::orchestrator::is_equivalent;
 use crate::placement::{host_ports, placement_request, with_group_constraints};
@@ -104,7 +104,7 @@ impl Planner {
                 draft.waiting_services.push(service.id);
                 continue;
             }
-            if let Some(reason) = outdated_volume_reason(spec, draft) {
+            if let Some(reason) = outdated_data_reason(service, spec, &mut tasks, draft) {
                 self.state.placement_rejections.insert(service.id, reason.into());
                 continue;
             }

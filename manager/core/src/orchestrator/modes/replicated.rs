@@ -3,14 +3,13 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use swarm_model::{MountKind, NodeId, ServiceSpec, SystemFields};
+use swarm_model::{NodeId, ServiceSpec, SystemFields};
 
 use super::UsedSlotNumbers;
 use crate::orchestrator::input::ServiceInput;
 use crate::orchestrator::plan_builder::PlanBuilder;
 use crate::orchestrator::slot::Slot;
 use crate::orchestrator::{StatusReason, canary, is_equivalent};
-use crate::store::volumes_of_slot;
 
 /// Returns the numbers of the slots that a scale-down removes.
 pub(super) fn surplus_slots(
@@ -75,16 +74,7 @@ pub(super) fn missing_slot_numbers(
     spec: &ServiceSpec,
 ) -> (usize, Vec<u32>) {
     let count = (replicas as usize).saturating_sub(used.count());
-    // Compose continues after the highest number. A slot with data of its own must get that data back.
-    let writes_to_host = spec
-        .task
-        .container
-        .mounts
-        .iter()
-        .any(|it| it.holds_data() && matches!(it.kind, MountKind::Bind { .. }));
-    let leaves_gaps =
-        spec.labels.has_containers() && !writes_to_host && volumes_of_slot(spec, 1).next().is_none();
-    let first = if leaves_gaps { used.highest().saturating_add(1) } else { 1 };
+    let first = if spec.leaves_slot_gaps() { used.highest().saturating_add(1) } else { 1 };
     let free = (first..=u32::MAX).filter(|number| !used.is_used(*number));
     (count, if count == 0 { Vec::new() } else { free.take(count.min(super::MAX_CREATED_TASKS)).collect() })
 }

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use swarm_model::{Mount, MountKind, Node, NodeId, NodeState, Service, Volume};
 
 use super::{CheckResult, MovePlanner, NodeLoad};
-use crate::store::volumes_of_slot;
 
 /// The volumes that must be restored, and their new node, before their services can start again.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -86,7 +85,7 @@ impl<'a> MovePlanner<'a> {
             )
         })?;
         let from_hostname = self.lost_node_hostname(from)?;
-        let lost: BTreeSet<String> = volumes_of_slot(&service.spec, slot).collect();
+        let lost: BTreeSet<String> = service.spec.volumes_of_slot(slot).collect();
         check_empty_option(&lost, empty)?;
         let mut needs = NodeLoad::default();
         needs.add_task(service, service.revision);

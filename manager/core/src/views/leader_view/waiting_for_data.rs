@@ -15,7 +15,6 @@ use super::LeaderView;
 use crate::observed::failovers::FailoverObstacle;
 use crate::orchestrator::placement_rules;
 use crate::scheduler::reason::BlockReason;
-use crate::store::volumes_of_slot;
 use crate::views::WarmCopyView;
 use crate::views::wording;
 
@@ -85,14 +84,20 @@ impl LeaderView<'_> {
     /// Explains that the slot's data is outdated, or was on a node that has been removed.
     pub fn missing_data_reason(&self, service: &Service, revision: u64, slot: u32) -> Option<BlockReason> {
         let spec = service.revisions.get(&revision).unwrap_or(&service.spec);
-        self.store.single_node_volumes(spec).find_map(|volume| self.outdated_volume_reason(volume)).or_else(
-            || {
+        let of_slot = || {
+            let (name, newer) = self.observed.volumes.outdated_slot_volume(service, slot, self.store)?;
+            self.newer_data_reason(&name, newer)
+        };
+        self.store
+            .single_node_volumes(spec)
+            .find_map(|volume| self.outdated_volume_reason(volume))
+            .or_else(of_slot)
+            .or_else(|| {
                 self.store
                     .data_node(service, revision, slot)
                     .filter(|owner| self.store.node(*owner).is_none())?;
                 self.with_last_resort_remedies(self.removed_node_reason(spec, slot), spec, slot)
-            },
-        )
+            })
     }
 
     /// Explains that another node has newer data of the volume than its owner, if that is the case.
@@ -123,7 +128,7 @@ impl LeaderView<'_> {
         };
         let mut reason = BlockReason::new("its data is on a removed node");
         let mut has_holders = false;
-        for volume in volumes_of_slot(spec, slot) {
+        for volume in spec.volumes_of_slot(slot) {
             let hosts = last_joined(self.observed.volumes.nodes_with_volume(&volume).collect());
             if let Some(host) = hosts.first() {
                 has_holders = true;
