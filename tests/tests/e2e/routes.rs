@@ -179,3 +179,19 @@ fn a_hung_proxy_is_replaced() {
     health_is(200);
     cluster.finish();
 }
+
+#[test]
+fn a_hung_proxy_is_replaced_while_no_daemon_runs() {
+    let mut cluster = Cluster::start(1).with_demo();
+    cluster.ctl_ok("service create --name web --stop-signal KILL --route shop.test:80 demo:1");
+    let mut client = https(&cluster, 1);
+    client.wait("/");
+    let hung = proxy_pids(&cluster, 1);
+    cluster.kill(1);
+    kill_process(Pid::from_raw(hung[0]).unwrap(), Signal::STOP).unwrap();
+    eventually("another proxy runs", || match proxy_pids(&cluster, 1) {
+        new if new.len() == 1 && new != hung => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+    assert!(client.wait("/").contains("version=1"));
+}

@@ -1,7 +1,8 @@
 //! The supervisor's handle of one proxy process.
 //!
 //! The proxy's stdin is a socket. The supervisor sends the descriptors, and later [`DRAIN_MESSAGE`]. The proxy sends
-//! [`READY_MESSAGE`], or an error text before it exits. Each side treats EOF as the other's exit.
+//! [`READY_MESSAGE`], or an error text before it exits. It echoes each [`PING_MESSAGE`], and sends nothing else, because a
+//! supervisor of 0.3.0 takes any input for an exit. Each side treats EOF as the other's exit.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -13,12 +14,14 @@ use std::process::{self, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
+use rustix::net::{SendFlags, send};
 
 use super::sockets::Sockets;
 use super::{PROXY_NAME, SUBCOMMAND};
 
 pub const READY_MESSAGE: u8 = 0;
 pub const DRAIN_MESSAGE: u8 = 1;
+pub const PING_MESSAGE: u8 = 2;
 /// How long to wait for a proxy to become ready. It is below the 10 s that swarmd waits for the supervisor.
 const READY_TIMEOUT: Duration = Duration::from_secs(8);
 const MAX_ERROR_BYTES: usize = 1_024;
@@ -28,6 +31,8 @@ pub struct ProxyProcess {
     process: process::Child,
     pub channel: UnixStream,
     pub started_at: Instant,
+    /// `None` until the first echo. A proxy of 0.3.0 sends none.
+    missed_pings: Option<u32>,
 }
 
 impl ProxyProcess {
@@ -45,14 +50,37 @@ impl ProxyProcess {
             .stderr(Stdio::null())
             .spawn()
             .context("cannot run the HTTP proxy")?;
-        let mut child = Self { process, channel, started_at: Instant::now() };
+        let mut child = Self { process, channel, started_at: Instant::now(), missed_pings: None };
         let mut reply = [0; MAX_ERROR_BYTES];
         let length = child.channel.read(&mut reply).context("the HTTP proxy did not become ready")?;
         match &reply[..length] {
-            [READY_MESSAGE] => Ok(child),
+            [READY_MESSAGE] => {
+                child.ping();
+                Ok(child)
+            }
             [] => bail!("the HTTP proxy exited before it was ready"),
             text => bail!("the HTTP proxy failed to start: {}", String::from_utf8_lossy(text)),
         }
+    }
+
+    /// Returns how many pings in a row the proxy has missed before this one.
+    pub fn ping(&mut self) -> u32 {
+        // A full buffer must not block the supervisor.
+        let _ = send(&self.channel, &[PING_MESSAGE], SendFlags::DONTWAIT | SendFlags::NOSIGNAL);
+        let missed = self.missed_pings;
+        self.missed_pings = missed.map(|it| it + 1);
+        missed.unwrap_or(0)
+    }
+
+    /// Reads from a channel that is readable.
+    pub fn has_exited(&mut self) -> bool {
+        self.missed_pings = Some(0);
+        !self.channel.read(&mut [0; MAX_ERROR_BYTES]).is_ok_and(|length| length > 0)
+    }
+
+    /// Does not wait, because a process can be stuck in the kernel.
+    pub fn kill(&mut self) {
+        let _ = self.process.kill();
     }
 
     pub fn drain(&mut self) {
@@ -63,7 +91,7 @@ impl ProxyProcess {
 
 impl Drop for ProxyProcess {
     fn drop(&mut self) {
-        let _ = self.process.kill();
+        self.kill();
         let _ = self.process.wait();
     }
 }

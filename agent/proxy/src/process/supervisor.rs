@@ -1,4 +1,4 @@
-//! Keeps one proxy running and replaces it on request. It never reads client traffic or tables.
+//! Keeps one proxy running and replaces it on request or when it hangs. It never reads client traffic or tables.
 //!
 //! It does not write to the log directory, because the proxy owns that directory and could plant symlinks.
 
@@ -26,6 +26,9 @@ const MAX_BACKOFF: Duration = Duration::from_secs(5);
 const STABLE_AFTER: Duration = Duration::from_secs(10);
 /// The limit of replaced proxies that drain at once. Beyond it, the oldest is killed.
 const MAX_DRAINING_PROXIES: usize = 4;
+const PING_INTERVAL: Duration = Duration::from_secs(1);
+/// A count, so that a pause of the host does not look like a hang. A running agent acts sooner.
+const MAX_MISSED_PINGS: u32 = 10;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_PATH_BYTES: u64 = 4_096;
 
@@ -37,6 +40,7 @@ struct Supervisor {
     current: Option<ProxyProcess>,
     draining: VecDeque<ProxyProcess>,
     restart_at: Instant,
+    ping_at: Instant,
     backoff: Duration,
 }
 
@@ -52,6 +56,7 @@ pub fn run(log_directory: &Path) -> anyhow::Result<()> {
         executable,
         draining: VecDeque::new(),
         restart_at: Instant::now(),
+        ping_at: Instant::now(),
         backoff: Duration::ZERO,
     };
     let null = File::options().write(true).open("/dev/null").context("cannot open /dev/null")?;
@@ -68,14 +73,16 @@ fn create_log_directory(path: &Path) -> std::io::Result<()> {
 
 impl Supervisor {
     fn handle_next_event(&mut self, upgrades: &UnixListener) -> anyhow::Result<()> {
-        let mut exited = self.wait(upgrades)?.into_iter();
-        if let Some(child) = self.current.take_if(|_| exited.next() == Some(true)) {
+        let mut readable = self.wait(upgrades)?.into_iter();
+        let mut has_exited = |child: &mut ProxyProcess| readable.next() == Some(true) && child.has_exited();
+        if let Some(child) = self.current.take_if(&mut has_exited) {
             if child.started_at.elapsed() >= STABLE_AFTER {
                 self.backoff = Duration::ZERO;
             }
             self.schedule_restart();
         }
-        self.draining.retain(|_| exited.next() != Some(true));
+        self.draining.retain_mut(|it| !has_exited(it));
+        self.kill_if_hung();
         if self.current.is_none() && Instant::now() >= self.restart_at {
             self.current = ProxyProcess::start(&self.executable, &self.log_directory, &self.sockets).ok();
             if self.current.is_none() {
@@ -90,13 +97,33 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Waits for any event. Returns whether each proxy has exited, the current one first.
+    fn kill_if_hung(&mut self) {
+        if Instant::now() < self.ping_at {
+            return;
+        }
+        self.ping_at = Instant::now() + PING_INTERVAL;
+        if let Some(mut hung) = self.current.take_if(|it| it.ping() >= MAX_MISSED_PINGS) {
+            hung.kill();
+            self.await_exit(hung);
+            self.restart_at = Instant::now();
+        }
+    }
+
+    fn await_exit(&mut self, old: ProxyProcess) {
+        self.draining.push_back(old);
+        if self.draining.len() > MAX_DRAINING_PROXIES {
+            self.draining.pop_front();
+        }
+    }
+
+    /// Waits for any event. Returns whether each proxy's channel is readable, the current one first.
     fn wait(&self, upgrades: &UnixListener) -> anyhow::Result<Vec<bool>> {
         let children = self.current.iter().chain(&self.draining);
         let mut watched = vec![PollFd::new(upgrades, PollFlags::IN)];
         watched.extend(children.map(|it| PollFd::new(&it.channel, PollFlags::IN)));
-        let delay = Timespec::try_from(self.restart_at.saturating_duration_since(Instant::now()))?;
-        match poll(&mut watched, self.current.is_none().then_some(&delay)) {
+        let wake_at = if self.current.is_some() { self.ping_at } else { self.restart_at };
+        let delay = Timespec::try_from(wake_at.saturating_duration_since(Instant::now()))?;
+        match poll(&mut watched, Some(&delay)) {
             Ok(_) | Err(Errno::INTR) => Ok(watched[1..].iter().map(|it| !it.revents().is_empty()).collect()),
             Err(error) => Err(error).context("cannot wait for the HTTP proxy"),
         }
@@ -124,10 +151,7 @@ impl Supervisor {
         (self.executable, self.backoff) = (executable, Duration::ZERO);
         if let Some(mut old) = self.current.replace(child) {
             old.drain();
-            self.draining.push_back(old);
-        }
-        if self.draining.len() > MAX_DRAINING_PROXIES {
-            self.draining.pop_front();
+            self.await_exit(old);
         }
         Ok(())
     }
