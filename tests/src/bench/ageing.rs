@@ -39,9 +39,11 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     cluster.write("shop/Dockerfile", DOCKERFILE);
     let (half, all) = (options.deployments / 2, options.deployments);
     let mut failed = (1..=half).filter(|it| !deploy(&cluster, *it)).count();
+    let (mut report, mut worst) = (Report::new(&["MEASUREMENT", "GROWTH", "OF"]), f64::MIN);
+    report_unpruned(&cluster, &mut report, half)?;
     let before = measure(&cluster)?;
     failed += (half + 1..=all).filter(|it| !deploy(&cluster, *it)).count();
-    let (mut report, mut worst) = (Report::new(&["MEASUREMENT", "GROWTH", "OF"]), f64::MIN);
+    report_unpruned(&cluster, &mut report, all)?;
     for ((name, before), (_, after)) in before.into_iter().zip(measure(&cluster)?) {
         let percent = (after / before - 1.0) * 100.0;
         report.row(&name, format!("{percent:.1}%"), format!("{before:.1} to {after:.1}"));
@@ -80,6 +82,21 @@ fn deploy(cluster: &Cluster, number: u32) -> bool {
         }
         is_ok && jobs.into_iter().all(|it| it.join().unwrap_or(false))
     })
+}
+
+/// Shows how full the caches keep the disks.
+fn report_unpruned(cluster: &Cluster, report: &mut Report, deployments: u32) -> anyhow::Result<()> {
+    for node in 1..=NODES {
+        let disk = rustix::fs::statvfs(cluster.data(node))?;
+        let [bytes, inodes] = [(disk.f_bfree, disk.f_blocks), (disk.f_ffree, disk.f_files)]
+            .map(|(free, all)| 100 - free * 100 / all.max(1));
+        report.row(
+            &format!("node {node} with caches"),
+            "-".to_owned(),
+            format!("{bytes}% of bytes and {inodes}% of inodes after {deployments}"),
+        );
+    }
+    Ok(())
 }
 
 /// Prunes first. Caches fill a small disk in either half, and would hide what else grows.
