@@ -52,7 +52,7 @@ pub struct Operations {
     pub logs: LogBroker,
     pub task_streams: TaskStreams,
     pub restores: restore_keys::RestoreMemory,
-    pub adoptions: adoption::PendingDeployments,
+    pub adoptions: Arc<adoption::AdoptionMemory>,
     pub usage: UsageStore,
     pub traffic: TrafficStore,
     pub authority: ClusterAuthority,

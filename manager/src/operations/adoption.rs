@@ -1,8 +1,9 @@
 //! Performs the phases of an adoption on the leader. The core decides which phase follows. See ADR 55.
 
+mod replacement;
 mod services;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use futures_util::future::{join_all, try_join_all};
 use parking_lot::Mutex;
 use swarm_manager_core::api::{
     AccessTarget, AccessVolume, AdoptionStep, ApiError, ChangeAdoption, CreateVolume, DeployStack,
-    GetAnyVolume, GetSecrets, ListNodes, RemoveStack, RemoveVolume, VolumeAccessKind,
+    GetAnyVolume, GetSecrets, ListNodes, RemoveStack, RemoveVolume, VolumeAccessKind, VolumeView,
 };
 use swarm_model::{
     Adoption, AdoptionPhase, AdoptionPlan, NodeState, Principal, Stack, UndoOptions, VolumeSpec,
@@ -27,8 +28,20 @@ const PULL_TIMEOUT: Duration = Duration::from_mins(30);
 
 type Result<T = ()> = std::result::Result<T, OperationError>;
 
-/// By request. A deployment contains secrets, so it is never stored, and a new leader reverses its adoption.
-pub type PendingDeployments = Arc<Mutex<BTreeMap<u64, (Principal, DeployStack)>>>;
+/// What the leader knows about adoptions besides their records.
+#[derive(Default)]
+pub struct AdoptionMemory {
+    /// By request. A deployment contains secrets, so it is never stored, and a new leader reverses its adoption.
+    deployments: Mutex<BTreeMap<u64, (Principal, DeployStack)>>,
+    /// The stacks whose clients have called since the last check.
+    renewed: Mutex<BTreeSet<String>>,
+}
+
+impl AdoptionMemory {
+    pub fn renew(&self, stack: String) {
+        self.renewed.lock().insert(stack);
+    }
+}
 
 struct Run<'a> {
     operations: &'a Operations,
@@ -72,10 +85,13 @@ impl Operations {
         // The deployment must not depend on a registry while the project is down.
         self.deploy_stack(by.clone(), &mut deploy, lookups, QueryRegistry::No).await?;
         let (request, stack) = (rand::random(), deploy.spec.name.clone());
-        self.adoptions.lock().insert(request, (by.clone(), DeployStack { dry_run: false, ..deploy }));
+        self.adoptions
+            .deployments
+            .lock()
+            .insert(request, (by.clone(), DeployStack { dry_run: false, ..deploy }));
         let started =
             self.command(by, ChangeAdoption { stack, step: AdoptionStep::Start { request, plan } }).await;
-        started.inspect_err(|_| drop(self.adoptions.lock().remove(&request)))
+        started.inspect_err(|_| drop(self.adoptions.deployments.lock().remove(&request)))
     }
 
     /// Fails if Docker could not start the project, or if it has writes that the copy would replace.
@@ -111,7 +127,7 @@ impl Operations {
     }
 
     pub async fn continue_adoption(&self, stack: &str, request: u64) -> Result {
-        let deployment = self.adoptions.lock().remove(&request);
+        let deployment = self.adoptions.deployments.lock().remove(&request);
         let Some(record) = self.unfinished_adoption(stack, request).await? else { return Ok(()) };
         let mut run = Run { operations: self, stack, record, deployment, copies: Vec::new() };
         loop {
@@ -139,6 +155,7 @@ impl Operations {
 impl Run<'_> {
     async fn perform(&mut self) -> Result {
         match self.record.phase {
+            AdoptionPhase::Replacing => Err(self.await_silent_client().await),
             AdoptionPhase::Copying => {
                 self.pull_images().await?;
                 self.create_volumes().await?;
@@ -182,8 +199,13 @@ impl Run<'_> {
             }
             AdoptionPhase::CheckingDocker => self.on_engines(Action::CheckRunning).await,
             AdoptionPhase::Cleaning => self.remove_volumes().await,
+            AdoptionPhase::RestoringReplaced => self.restore_replaced().await,
             AdoptionPhase::Adopted | AdoptionPhase::Returned => Ok(()),
         }
+    }
+
+    async fn volume(&self, name: &str) -> Result<Option<VolumeView>> {
+        if_found(self.operations.query(&Principal::Manager, GetAnyVolume(name.to_owned())).await)
     }
 
     fn deployment(&self) -> Result<&(Principal, DeployStack)> {
@@ -286,10 +308,15 @@ impl Run<'_> {
 
     /// A volume that another service has mounted in the meantime stays.
     async fn remove_volumes(&self) -> Result {
-        for (_, name) in Vec::from_iter(self.record.plan.volumes()) {
-            let volume =
-                if_found(self.operations.query(&Principal::Manager, GetAnyVolume(name.clone())).await)?;
-            if volume.is_some_and(|it| it.services.is_empty()) {
+        let copied = self.record.plan.volumes().map(|it| (it.1, None));
+        let replaced = self
+            .record
+            .replaced
+            .iter()
+            .flat_map(|all| all.volumes.iter().map(|it| (&it.name, Some(all.removed_at))));
+        for (name, removed_at) in Vec::from_iter(copied.chain(replaced)) {
+            let volume = self.volume(name).await?;
+            if volume.is_some_and(|it| it.services.is_empty() && Some(it.volume.created_at) > removed_at) {
                 self.operations
                     .command(
                         Principal::Manager,

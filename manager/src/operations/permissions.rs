@@ -60,6 +60,8 @@ pub const PERMISSIONS: &[Permission] = &[
     ("Adoptions/ImportImage", Admins, Write, Denied),
     ("Adoptions/Inspect", Admins, Read, Denied),
     ("Adoptions/List", Admins, Read, Denied),
+    ("Adoptions/Renew", Admins, Read, Denied),
+    ("Adoptions/Replace", Admins, Write, Denied),
     ("Adoptions/Start", Admins, Write, Denied),
     ("Adoptions/Undo", Admins, Write, Denied),
     ("CertificateAuthority/ExchangeToken", Everyone, Read, Open),

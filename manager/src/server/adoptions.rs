@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use swarm_manager_core::api::{AdoptionStep, ChangeAdoption, GetSecrets};
+use swarm_manager_core::api::{AdoptionStep, ChangeAdoption, GetSecrets, ReplacementRequest};
 use swarm_model::Principal;
 use swarm_proto::v1;
 use swarm_proto::v1::adoptions_server::Adoptions;
@@ -52,6 +52,29 @@ impl Adoptions for Operations {
             tokio::try_join!(relay, self.load_built_image(by, (vec![name], ""), archive, None))?;
         let digest = images.first().map(|it| it.digest.to_string()).unwrap_or_default();
         Ok(Response::new(v1::ImportDockerImageResponse { digest }))
+    }
+
+    async fn replace(
+        &self,
+        request: Request<v1::ReplaceForAdoptionRequest>,
+    ) -> Reply<v1::ListAdoptionsResponse> {
+        let (by, v1::ReplaceForAdoptionRequest { name, volumes, restores_stack, force, undo }) =
+            split_principal(request)?;
+        let undo_id = super::volumes::undo_options(undo)?.id;
+        let (request, volumes) = (rand::random(), volumes.into_iter().collect());
+        let step =
+            AdoptionStep::Replace(ReplacementRequest { request, volumes, undo_id, restores_stack, force });
+        self.command(by, ChangeAdoption { stack: name, step }).await?;
+        list_adoptions(self).await
+    }
+
+    async fn renew(&self, request: Request<v1::RenewAdoptionRequest>) -> Reply<v1::RenewAdoptionResponse> {
+        let name = request.into_inner().name;
+        // A manager that is not the leader fails here.
+        if self.query(&Principal::Manager, GetSecrets).await?.adoptions.contains_key(&name) {
+            self.adoptions.renew(name);
+        }
+        Ok(Response::new(v1::RenewAdoptionResponse {}))
     }
 
     async fn start(&self, request: Request<v1::StartAdoptionRequest>) -> Reply<v1::ListAdoptionsResponse> {

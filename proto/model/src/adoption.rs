@@ -1,11 +1,12 @@
 //! The record of a project's move from Docker into the cluster, and back. See ADR 55.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{NodeId, Timestamp};
+use crate::{Actor, NodeId, StackRevision, Timestamp, Volume};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Adoption {
@@ -25,6 +26,20 @@ pub struct Adoption {
     /// Whether a container did not keep running after the way back.
     #[serde(default)]
     pub has_docker_failed: bool,
+    /// Only while the adoption is unfinished.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaced: Option<Arc<ReplacedObjects>>,
+}
+
+/// What `adopt --replace` has removed. The leader brings it back if the move fails.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplacedObjects {
+    pub by: Option<Actor>,
+    pub removed_at: Timestamp,
+    pub trash_id: String,
+    pub volumes: Vec<Volume>,
+    /// The stack as it ran. `None` if there was none, or if Docker serves instead.
+    pub stack: Option<Arc<StackRevision>>,
 }
 
 impl Adoption {
@@ -130,6 +145,10 @@ pub enum AdoptionPhase {
     /// The cluster's volumes move to the trash.
     Cleaning,
     Returned,
+    /// The first phase of a replacement: the old objects are removed, and the client prepares the deployment.
+    Replacing,
+    /// Follows `Cleaning` in a replacement.
+    RestoringReplaced,
 }
 
 impl AdoptionPhase {
@@ -137,8 +156,10 @@ impl AdoptionPhase {
         matches!(self, Self::Adopted | Self::Returned)
     }
 
-    pub fn after_success(self) -> Self {
+    pub fn after_success(self, has_replaced: bool) -> Self {
         match self {
+            // Only the client's next request lets the move begin.
+            Self::Replacing => Self::Cleaning,
             Self::Copying => Self::StoppingDocker,
             Self::StoppingDocker => Self::Deploying,
             Self::Deploying => Self::AwaitingTasks,
@@ -147,22 +168,26 @@ impl AdoptionPhase {
             Self::StoppingTasks => Self::StartingDocker,
             Self::StartingDocker => Self::CheckingDocker,
             Self::CheckingDocker => Self::Cleaning,
-            Self::Cleaning | Self::Returned => Self::Returned,
+            Self::Cleaning if has_replaced => Self::RestoringReplaced,
+            Self::Cleaning | Self::RestoringReplaced | Self::Returned => Self::Returned,
         }
     }
 
     /// A failure leads towards the side that has the newest data. The same phase means a retry.
     pub fn after_failure(self, is_deployed: bool) -> Self {
         match self {
-            Self::Copying | Self::CheckingDocker => Self::Cleaning,
+            Self::Replacing | Self::Copying | Self::CheckingDocker => Self::Cleaning,
             Self::Deploying if is_deployed => Self::CopyingBack,
             Self::StoppingDocker | Self::Deploying => Self::StartingDocker,
             Self::AwaitingTasks => Self::CopyingBack,
             Self::CopyingBack => Self::Adopted,
             Self::StoppingTasks => Self::ResumingTasks,
-            Self::ResumingTasks | Self::StartingDocker | Self::Cleaning | Self::Adopted | Self::Returned => {
-                self
-            }
+            Self::ResumingTasks
+            | Self::StartingDocker
+            | Self::Cleaning
+            | Self::RestoringReplaced
+            | Self::Adopted
+            | Self::Returned => self,
         }
     }
 
@@ -180,6 +205,8 @@ impl AdoptionPhase {
             Self::CheckingDocker => "checking that Docker's containers keep running",
             Self::Cleaning => "removing the cluster's copies of the volumes",
             Self::Returned => "the project is in Docker",
+            Self::Replacing => "removing the cluster's stack and volumes, and preparing the deployment",
+            Self::RestoringReplaced => "restoring what --replace has removed",
         }
     }
 }

@@ -89,7 +89,7 @@ mod volume_host_path;
 
 pub use adoption::{
     AdoptedContainer, AdoptedEngine, AdoptedService, Adoption, AdoptionPhase, AdoptionPlan, DockerBind,
-    DockerObjects,
+    DockerObjects, ReplacedObjects,
 };
 pub use autoscale::Autoscale;
 pub use backup::{

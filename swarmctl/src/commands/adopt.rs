@@ -17,11 +17,12 @@ use swarm_model::{Adoption, AdoptionPhase, SystemFields};
 use swarm_proto::v1;
 
 use crate::cli::{AdoptArgs, DeployArgs};
+use crate::commands::stack::plan::dry_run;
 use crate::connection::client::Client;
 use crate::connection::older_managers::has_format;
 use crate::deploy::images::BuildPurpose;
 use crate::deploy::prepare::prepare;
-use crate::deploy::project_paths::fallback;
+use crate::deploy::project_paths::fallback::{self, DirectPath};
 use crate::deploy::{apply, project};
 use crate::display::prompt::{self, Echo};
 use crate::failure::{Failure, FailureCode, Result};
@@ -70,50 +71,47 @@ pub async fn run(client: &Client, mut args: AdoptArgs) -> Result<()> {
 }
 
 async fn adopt(client: &Client, name: &str, args: AdoptArgs) -> Result<()> {
-    let source = source::Source::read(client, name, &args).await?;
+    let mut source = source::Source::read(client, name, &args).await?;
     let plan = plan::Plan::new(&source, &args);
     plan.print(&source);
     plan.check(args.force)?;
-    let mut replacement = replace::Replacement::plan(client, &source, args.force).await?;
     if args.dry_run {
         return Ok(());
     }
     confirm(args.yes).await?;
-    let switched = switch(client, name, &plan, source, &mut replacement).await;
-    if switched.is_err()
-        && let Err(failure) = replacement.restore(client, name, args.timeout).await
-    {
-        eprintln!(
-            "warning: {name} MAY BE DOWN: {}; see swarmctl volume trash, then run swarmctl up",
-            failure.to_one_line()
-        );
+    bring::bring_objects(client, &plan, &mut source).await?;
+    let deploy = DeployArgs { stack_args: std::mem::take(&mut source.stack_args), ..DeployArgs::default() };
+    if source.cluster.has_stack {
+        plan.check_mounted(&dry_run(client, &deploy.stack_args, &[]).await?.request)?;
     }
-    switched
+    let replaces = source.cluster.has_stack || !plan.replaced_volumes.is_empty();
+    let submission = Box::pin(submit(client, &plan, &deploy));
+    let direct_paths = match replaces {
+        true => replace::run(client, &plan, &source, &args, submission).await?,
+        false => submission.await?,
+    };
+    eprintln!("the move continues in the cluster if this command is interrupted");
+    let record = follow(client, name).await?;
+    if replaces && record.as_ref().is_some_and(|it| it.phase == AdoptionPhase::Returned) {
+        replace::warn_on_failure(name, replace::await_restored_stack(client, name, args.timeout).await);
+    }
+    report(name, record, AdoptionPhase::Adopted)?;
+    fallback::store_files(client, &direct_paths).await;
+    Ok(())
 }
 
-async fn switch(
-    client: &Client,
-    name: &str,
-    plan: &plan::Plan,
-    mut source: source::Source,
-    replacement: &mut replace::Replacement,
-) -> Result<()> {
-    bring::bring_objects(client, plan, &mut source).await?;
-    replacement.remove(client, plan, &source).await?;
-    let deploy = DeployArgs { stack_args: source.stack_args, ..DeployArgs::default() };
+/// Hands the move to the leader. Returns the paths whose files are to be stored after it.
+async fn submit(client: &Client, plan: &plan::Plan, deploy: &DeployArgs) -> Result<Vec<DirectPath>> {
     let mut prepared = prepare(client, &deploy.stack_args, &[], BuildPurpose::Deployment, false).await?;
     prepared.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     plan.check_mounted(&prepared.request)?;
-    let copied = apply::copy_data(client, &deploy, &mut prepared).await;
+    let copied = apply::copy_data(client, deploy, &mut prepared).await;
     prepared.holds.release(client).await;
     copied?;
     let request =
         v1::StartAdoptionRequest { plan: Some((&plan.switch).into()), deployment: Some(prepared.request) };
     client.adoptions().start(request).await?;
-    eprintln!("the move continues in the cluster if this command is interrupted");
-    report(name, follow(client, name).await?, AdoptionPhase::Adopted)?;
-    fallback::store_files(client, &prepared.direct_paths).await;
-    Ok(())
+    Ok(prepared.direct_paths)
 }
 
 async fn undo(client: &Client, name: &str, args: &AdoptArgs) -> Result<()> {

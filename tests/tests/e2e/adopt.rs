@@ -163,26 +163,85 @@ fn a_failed_adoption_returns_with_the_writes_that_its_tasks_have_accepted() {
     assert_eq!(server.docker("exec shop-db-1 cat /data/row"), "accepted");
 }
 
+const REPLACED: &str = "{name: shop, volumes: {data: , empty: }, secrets: {key: {file: ./key}}, services: {db: {image: 'busybox:1',
+    init: true, volumes: ['data:/data', 'empty:/empty', './dir:/dir'], secrets: [key],
+    healthcheck: {test: '! grep broken /data/row', interval: 200ms, retries: 1}}}}";
+
+impl Server {
+    /// Docker's project is stopped, with this row. The cluster serves other data, and the files of the laptop.
+    fn with_stack_to_replace(self, row: &str) -> Self {
+        for side in ["shop", "laptop"] {
+            self.cluster.write(&format!("{side}/compose.yaml"), REPLACED);
+            self.cluster.write(&format!("{side}/key"), side);
+        }
+        for line in ["up --detach", &format!("exec db sh -c 'echo {row} >/data/row'"), "stop"] {
+            self.compose(line);
+        }
+        self.cluster.load(&busybox_image("busybox:1"));
+        self.ctl("laptop", "up --project-files upload").assert_code(0);
+        self.cluster.ctl_ok("exec shop_db sh -c 'echo cluster | tee /data/row >/dir/row'");
+        self
+    }
+
+    fn check_replaced_stack_serves(&self) {
+        eventually("the stack serves its own data", || {
+            let output = self.ctl("shop", "exec shop_db cat /data/row /dir/row /run/secrets/key");
+            ensure(output.stdout == "cluster\ncluster\nlaptop", format!("{output:?}"))
+        });
+        self.cluster.wait_text(1, "status", 0, "move failed");
+    }
+
+    /// Kills the command once it has announced this many phases.
+    fn kill_command(&self, line: &str, phases: usize) {
+        let mut command = self.cluster.ctl_command(1, line);
+        command.current_dir(self.cluster.path("shop")).stderr(Stdio::piped());
+        let mut child = KillOnDrop(command.spawn().expect(line));
+        let lines = BufReader::new(child.0.stderr.take().expect(line)).lines().map_while(Result::ok);
+        let reached =
+            lines.filter(|it| it.starts_with("shop: ")).take(phases).last().expect("a phase starts");
+        drop(child);
+        eprintln!("{line} was interrupted at {reached}");
+    }
+
+    fn restart_daemon(&mut self) {
+        self.cluster.kill_and_restart(1);
+        self.cluster.wait_node(1, "Ready");
+    }
+}
+
 #[test]
 fn a_failed_replacement_brings_back_the_stack_that_served() {
-    let server = Server::start(1);
-    let project = "{name: shop, volumes: {data: }, services: {db: {image: 'busybox:1', init: true, volumes: ['data:/data'],
-        healthcheck: {test: '! grep docker /data/row', interval: 200ms, retries: 1}}}}";
-    server.cluster.write("shop/compose.yaml", project);
-    server.cluster.write("shop/other.yaml", project.replace("retries: 1", "retries: 2"));
-    ["up --detach", "exec db sh -c 'echo docker >/data/row'", "stop"]
-        .iter()
-        .for_each(|it| drop(server.compose(it)));
-    server.cluster.load(&busybox_image("busybox:1"));
-    server.ctl("shop", "up").assert_code(0);
-    server.cluster.ctl_ok("exec shop_db sh -c 'echo cluster >/data/row'");
-    server.ctl("shop", "adopt --replace -f other.yaml").assert_exit(1, "cannot restore the stack");
+    let server = Server::start(1).with_stack_to_replace("broken");
     let failed = server.ctl("shop", "adopt --replace --timeout 3s");
     assert!(
         failed.stderr.contains("was not adopted") && !failed.stderr.contains("MAY BE DOWN"),
         "{failed:?}"
     );
     assert_eq!(server.cluster.ctl_ok("exec shop_db cat /data/row"), "cluster\n");
+    server.check_replaced_stack_serves();
+}
+
+#[test]
+fn a_replaced_stack_returns_if_the_command_is_killed_before_its_deployment() {
+    let server = Server::start(1).with_stack_to_replace("docker");
+    server.kill_command("adopt --replace", 1);
+    server.cluster.wait_text(1, "status", 1, "removing the cluster's stack");
+    server.check_replaced_stack_serves();
+    server.ctl("shop", "adopt --replace").assert_code(0);
+    assert_eq!(server.cluster.ctl_ok("exec shop_db cat /data/row /run/secrets/key"), "docker\nshop");
+}
+
+#[test]
+#[ignore = "long; run tools/test --all long"]
+fn a_failing_replacement_is_reversed_after_an_interruption_in_any_phase() {
+    let mut server = Server::start(1).with_stack_to_replace("broken");
+    for (phases, restarts) in [(1, true), (2, false), (2, true), (3, true), (4, true), (5, true)] {
+        server.kill_command("adopt --replace --timeout 3s", phases);
+        if restarts {
+            server.restart_daemon();
+        }
+        server.check_replaced_stack_serves();
+    }
 }
 
 #[test]
@@ -310,17 +369,8 @@ fn an_adoption_finishes_after_an_interruption_in_any_phase() {
 fn interrupt(rounds: &[(usize, usize)]) {
     let mut server = Server::start(1).with_project();
     for (line, phases) in rounds.iter().flat_map(|it| [("adopt", it.0), ("adopt --undo", it.1)]) {
-        let mut command = server.cluster.ctl_command(1, line);
-        let mut child = KillOnDrop(
-            command.current_dir(server.cluster.path("shop")).stderr(Stdio::piped()).spawn().expect(line),
-        );
-        let lines = BufReader::new(child.0.stderr.take().expect(line)).lines().map_while(Result::ok);
-        let reached =
-            lines.filter(|it| it.starts_with("shop: ")).take(phases + 1).last().expect("a phase starts");
-        drop(child);
-        server.cluster.kill_and_restart(1);
-        server.cluster.wait_node(1, "Ready");
-        eprintln!("{line} was interrupted at {reached}");
+        server.kill_command(line, phases + 1);
+        server.restart_daemon();
         server.ctl("shop", line).assert_code(0);
         server.check_data();
         assert_eq!(server.docker("ps -q").is_empty(), line == "adopt");

@@ -82,7 +82,7 @@ fn pair_nodes(former_nodes: &[Node], nodes: &[&Node]) -> BTreeMap<NodeId, NodeId
 /// Includes the constraints that a rollback would bring back.
 fn constraints_in_use(store: &Store) -> BTreeSet<&Constraint> {
     let of_services = store.services().flat_map(|it| it.revisions.values().chain([&it.spec]));
-    let of_stacks = store.stacks().flat_map(|it| it.revisions.values()).flat_map(|it| it.services.values());
+    let of_stacks = store.restorable_revisions().flat_map(|it| it.services.values());
     let of_proxy = store.cluster().into_iter().flat_map(|it| &it.proxy.constraints);
     of_services.chain(of_stacks).flat_map(|spec| &spec.task.placement.constraints).chain(of_proxy).collect()
 }

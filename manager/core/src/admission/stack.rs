@@ -4,6 +4,7 @@
 
 mod older_client;
 mod preview;
+mod replacement;
 mod rollback;
 mod rollback_target;
 mod service_diff;

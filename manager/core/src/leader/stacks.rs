@@ -507,7 +507,7 @@ fn is_fully_removed(stack: &Stack, store: &Store) -> bool {
     !ends
         && networks.all(|network| store.services_on_network(&network.spec.name).next().is_some())
         && files.all(|file| {
-            store.services_with_file(file.kind, &file.name).next().is_some() || store.is_backup_secret(file)
+            store.services_with_file(file.kind, &file.name).next().is_some() || store.outlives_stack(file)
         })
 }
 

@@ -44,7 +44,17 @@ pub(super) fn obstacles<'a>(view: &'a LeaderView<'_>) -> impl Iterator<Item = Pr
             )
         }
     });
-    stuck.chain(second_instances(view).into_iter().filter(|it| !it.is_warning))
+    let replaced = view.store.adoptions().filter(|(name, it)| {
+        it.replaced.as_ref().is_some_and(|it| it.stack.is_some())
+            && it.obstacle.is_empty()
+            && view.store.stack(name).is_none_or(|it| it.current_revision().is_none())
+            && !view.store.is_limited()
+    });
+    let replaced = replaced.map(|(name, it)| {
+        let cause = format!("adopt --replace has removed it; now {}", it.phase.description());
+        Problem::new(format!("adoption {name}"), subject(ObjectKind::Stack, name), "is down", it.since, cause)
+    });
+    stuck.chain(replaced).chain(second_instances(view).into_iter().filter(|it| !it.is_warning))
 }
 
 /// Finds the stacks with data that Docker runs too. Unless the stack was adopted from there, that may be intended.

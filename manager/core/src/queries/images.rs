@@ -46,7 +46,7 @@ impl Query for GetImageRoots {
     fn execute(self, input: &QueryInput<'_>) -> Result<Vec<String>, ApiError> {
         let named = input.store.images().map(|image| image.digest.clone());
         let specs = input.store.services().flat_map(|service| service.revisions.values());
-        let of_stacks = input.store.stacks().flat_map(|stack| stack.revisions.values());
+        let of_stacks = input.store.restorable_revisions();
         let specs = specs.chain(of_stacks.flat_map(|revision| revision.services.values()));
         let images = specs.map(|spec| &spec.task.container.image);
         let cluster_images = images.filter(|image| image.source == PullSource::Cluster);

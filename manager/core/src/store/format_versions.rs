@@ -640,7 +640,10 @@ structs! {
         paths, files, is_from_ci, #[since(16, "")] deliveries, #[since(16, "")] home_node, #[since(16, "")] path_nodes
     }
     PathNodes { nodes }
-    Adoption { plan, phase, request, since, failure, obstacle, copies_back, stopped_services, has_docker_failed }
+    Adoption {
+        plan, phase, request, since, failure, obstacle, copies_back, stopped_services, has_docker_failed, replaced
+    }
+    ReplacedObjects { by, removed_at, trash_id, volumes, stack }
     AdoptionPlan { engines, running, timeout }
     AdoptedEngine { node, containers, services, volumes, writers, task_paths, task_ports }
     AdoptedContainer { name, restart_policy, max_retries, was_running, was_failing, depth, is_awaited }
@@ -665,7 +668,7 @@ enums! {
     StackState { Deploying, Done, Failed, RollingBack, RolledBack, Removing }
     AdoptionPhase {
         Copying, StoppingDocker, Deploying, AwaitingTasks, Adopted, CopyingBack, StoppingTasks, ResumingTasks,
-        StartingDocker, CheckingDocker, Cleaning, Returned
+        StartingDocker, CheckingDocker, Cleaning, Returned, Replacing, RestoringReplaced
     }
     PathStorage { Direct, Volume, Upload }
     RestoredPreview { Live, Expired }

@@ -26,6 +26,16 @@ impl Store {
         self.cluster()?.adoptions.get(stack)
     }
 
+    /// Returns the stacks that a failed `adopt --replace` would restore.
+    fn replaced_revisions(&self) -> impl Iterator<Item = &Arc<StackRevision>> {
+        self.adoptions().filter_map(|it| it.1.replaced.as_ref()?.stack.as_ref())
+    }
+
+    /// Returns every revision that may be deployed again.
+    pub fn restorable_revisions(&self) -> impl Iterator<Item = &Arc<StackRevision>> {
+        self.stacks().flat_map(|stack| stack.revisions.values()).chain(self.replaced_revisions())
+    }
+
     pub fn stack(&self, name: &str) -> Option<&Arc<Stack>> {
         self.tables.stacks.get(name)
     }
@@ -52,8 +62,7 @@ impl Store {
 
     /// Returns the versions of a secret or config that a stack may roll back to.
     pub fn versions_in_stacks<'a>(&'a self, file: &'a FileObject) -> impl Iterator<Item = u64> {
-        let revisions = self.stacks().filter(|stack| stack.current_revision().is_some());
-        let files = revisions.flat_map(|stack| stack.revisions.values()).flat_map(|it| files_of(it));
+        let files = self.restorable_revisions().flat_map(|it| files_of(it));
         files.filter(|key| key.kind == file.kind && key.name == file.name).map(|key| key.version)
     }
 
@@ -88,8 +97,13 @@ impl Store {
             let names = |it: &FileKey| it.kind == file.kind && it.name == file.name;
             let is_needed_by = |stack: &Stack| stack.revisions.values().any(|it| files_of(it).any(names));
             stack.is_some_and(|stack| stack.current_revision().is_none() || !is_needed_by(stack))
-                && !self.is_backup_secret(file)
+                && !self.outlives_stack(file)
         })
+    }
+
+    pub fn outlives_stack(&self, file: &FileObject) -> bool {
+        let mut replaced = self.replaced_revisions().flat_map(|it| files_of(it));
+        replaced.any(|it| it.kind == file.kind && it.name == file.name) || self.is_backup_secret(file)
     }
 
     /// Whether a backup schedule reads its S3 credentials from this file. A schedule outlives its stack.

@@ -20,7 +20,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(48 * 3600);
 
 impl Operations {
     /// `caller` has the operator's identity. An error that the node reports has the code `FailedPrecondition`.
-    pub(super) async fn request_on_node(
+    pub(crate) async fn request_on_node(
         &self,
         caller: Extensions,
         what: What,

@@ -32,14 +32,7 @@ pub async fn create_volumes(client: &Client, plan: &Plan, are_replaced: bool) ->
     for request in
         plan.external_volumes.iter().filter(|it| plan.replaced_volumes.contains(&it.name) == are_replaced)
     {
-        // The name of a removed volume is taken until its node has deleted the data.
-        let is_taken = |it: &tonic::Status| {
-            matches!(it.code(), tonic::Code::AlreadyExists | tonic::Code::FailedPrecondition)
-        };
-        swarm_client::retry_for(super::OBSTACLE_TIMEOUT, is_taken, || async {
-            client.volumes().create(request.clone()).await
-        })
-        .await?;
+        client.volumes().create(request.clone()).await?;
     }
     Ok(())
 }

@@ -154,8 +154,7 @@ impl Plan {
         self.differences.insert("files that containers wrote outside their mounts are not copied".to_owned());
         if cluster.has_stack && self.switch.running.is_empty() {
             self.differences.insert(
-                "the cluster's stack is removed first, so nothing serves during the move, or if it fails"
-                    .to_owned(),
+                "nothing serves during the move, because the project is not running in Docker".to_owned(),
             );
         }
         let used = BTreeSet::from_iter(self.switch.engines.iter().map(|it| it.node));

@@ -1,97 +1,110 @@
-//! `adopt --replace`: removes the cluster's stack and volumes, and brings them back if the move fails.
+//! `adopt --replace`: asks the leader to remove the cluster's stack and volumes. It restores them if the move fails.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use swarm_model::AdoptionPhase;
+use swarm_proto::v1;
 
 use super::plan::Plan;
 use super::source::Source;
-use crate::cli::{DeployArgs, StackSpecArgs, TrashSelection, UndoArgs, WaitArgs};
-use crate::commands::compose::down::remove_volumes;
-use crate::commands::stack::plan::dry_run;
-use crate::commands::stack::removal;
-use crate::commands::volume::{trash, undo};
+use crate::cli::AdoptArgs;
+use crate::commands::volume::trash::Removal;
 use crate::connection::client::Client;
-use crate::deploy::apply::{self, ExitedServicePolicy};
-use crate::deploy::progress::FollowUntil;
+use crate::connection::task_stream::undo::undo_options;
 use crate::failure::{Failure, Result};
 
-#[derive(Default)]
-pub struct Replacement {
-    /// Deploys the stack again. It is `None` if Docker serves instead.
-    deployment: Option<DeployArgs>,
-    has_begun: bool,
-    /// By volume. A failed move adds newer entries, with Docker's data.
-    trash_ids: BTreeMap<String, String>,
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Runs `submit` once the old objects are gone. If that fails, returns after the leader has restored them.
+pub async fn run<T>(
+    client: &Client,
+    plan: &Plan,
+    source: &Source,
+    args: &AdoptArgs,
+    submit: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    let name = &source.docker.name;
+    let request = v1::ReplaceForAdoptionRequest {
+        name: name.clone(),
+        volumes: plan.replaced_volumes.iter().cloned().collect(),
+        restores_stack: !source.docker.containers().any(|it| it.is_running()),
+        force: args.force,
+        undo: undo_options(false),
+    };
+    client.adoptions().replace(request).await?;
+    eprintln!("{name}: {}", AdoptionPhase::Replacing.description());
+    let work = async {
+        await_removal(client, name, plan, args.timeout + super::OBSTACLE_TIMEOUT).await?;
+        let volumes =
+            plan.replaced_volumes.iter().filter_map(|it| source.cluster.volumes.get(it)).cloned().collect();
+        Removal { volumes, purge: false, quiet: false, detach: false }.report(client).await?;
+        super::bring::create_volumes(client, plan, true).await?;
+        submit.await
+    };
+    let result = tokio::select! {
+        result = work => result,
+        never = renew(client, name) => match never {},
+    };
+    if result.is_err() {
+        warn_on_failure(name, cancel(client, name, args.timeout).await);
+    }
+    result
 }
 
-impl Replacement {
-    /// Fails if only the cluster's stack serves, and the files could not bring it back.
-    pub async fn plan(client: &Client, source: &Source, accepts_risks: bool) -> Result<Self> {
-        if !source.cluster.has_stack || source.docker.containers().any(|it| it.is_running()) {
-            return Ok(Self::default());
-        }
-        let mut stack_args =
-            StackSpecArgs { project: source.stack_args.project.clone(), ..Default::default() };
-        stack_args.images.no_build = true;
-        if !accepts_risks && let Some(change) = dry_run(client, &stack_args, &[]).await?.changes.first() {
-            return Err(Failure::failed(
-                "if the move fails, the files cannot restore the stack that serves now; nothing was changed",
-            )
-            .cause(format!("they differ in {} {}", change.kind, change.name))
-            .hint("first run swarmctl up, or add --force"));
-        }
-        Ok(Self { deployment: Some(DeployArgs { stack_args, ..DeployArgs::default() }), ..Self::default() })
+pub fn warn_on_failure(name: &str, restored: Result<()>) {
+    if let Err(failure) = restored {
+        eprintln!("warning: {name} MAY BE DOWN: {}; see: swarmctl status", failure.to_one_line());
     }
+}
 
-    pub async fn remove(&mut self, client: &Client, plan: &Plan, source: &Source) -> Result<()> {
-        if source.cluster.has_stack {
-            plan.check_mounted(&dry_run(client, &source.stack_args, &[]).await?.request)?;
-            self.has_begun = true;
-            let wait = WaitArgs { quiet: true, ..WaitArgs::default() };
-            removal::remove(client, &source.docker.name, false, false, &wait).await?;
-        }
-        for name in &plan.replaced_volumes {
-            self.has_begun = true;
-            let selection = TrashSelection { volumes: vec![name.clone()], ..Default::default() };
-            let earlier = trash::find(client, &selection, false).await?.0;
-            remove_volumes(client, vec![name.clone()], false).await?;
-            let mut entries = trash::find(client, &selection, false).await?.0.into_iter();
-            let new = entries.find(|new| earlier.iter().all(|it| it.terms.id != new.terms.id));
-            self.trash_ids.extend(new.map(|it| (name.clone(), it.terms.id)));
-        }
-        super::bring::create_volumes(client, plan, true).await
+async fn renew(client: &Client, name: &str) -> std::convert::Infallible {
+    loop {
+        let request = v1::RenewAdoptionRequest { name: name.to_owned() };
+        let _ = tokio::time::timeout(2 * RENEWAL_INTERVAL, client.adoptions().renew(request)).await;
+        tokio::time::sleep(RENEWAL_INTERVAL).await;
     }
+}
 
-    /// Does nothing while the leader still moves the project.
-    pub async fn restore(self, client: &Client, name: &str, timeout: Duration) -> Result<()> {
-        if !self.has_begun
-            || super::get(client, name).await?.is_some_and(|it| it.phase != AdoptionPhase::Returned)
-        {
-            return Ok(());
+async fn await_removal(client: &Client, name: &str, plan: &Plan, timeout: Duration) -> Result<()> {
+    let deadline = Instant::now() + timeout;
+    while client.list_stacks().await?.iter().any(|it| it.name == name)
+        || client.list_volumes().await?.iter().any(|it| plan.replaced_volumes.contains(&it.name))
+    {
+        if Instant::now() >= deadline {
+            return Err(Failure::failed(format!("timed out removing stack {name} and its volumes")));
         }
-        eprintln!("restoring what --replace has removed");
-        // The leader has only begun to remove what the move has created.
-        let deadline = Instant::now() + super::OBSTACLE_TIMEOUT;
-        while Instant::now() < deadline
-            && (client
-                .list_volumes()
-                .await?
-                .iter()
-                .any(|it| it.removed && self.trash_ids.contains_key(&it.name))
-                || client.list_stacks().await?.iter().any(|it| it.name == name))
-        {
-            tokio::time::sleep(super::POLL_INTERVAL).await;
-        }
-        for (volume, id) in self.trash_ids {
-            let selection = TrashSelection { volumes: vec![volume], id: Some(id), ..Default::default() };
-            undo::run(client, &UndoArgs { selection, new_name: None, timeout }).await?;
-        }
-        if let Some(args) = self.deployment {
-            Box::pin(apply::deploy(client, &args, &[], FollowUntil::SETTLED, ExitedServicePolicy::Keep))
-                .await?;
-        }
-        Ok(())
+        tokio::time::sleep(super::POLL_INTERVAL).await;
     }
+    Ok(())
+}
+
+/// A move whose request has arrived, although its response has not, is left to the leader.
+async fn cancel(client: &Client, name: &str, timeout: Duration) -> Result<()> {
+    if super::get(client, name).await?.is_some_and(|it| it.phase == AdoptionPhase::Replacing) {
+        client
+            .adoptions()
+            .undo(v1::UndoAdoptionRequest { name: name.to_owned(), ..Default::default() })
+            .await?;
+    }
+    super::follow(client, name).await?;
+    await_restored_stack(client, name, timeout).await
+}
+
+/// Fails if the leader has restored a stack that does not start.
+pub async fn await_restored_stack(client: &Client, name: &str, timeout: Duration) -> Result<()> {
+    let deadline = Instant::now() + timeout.max(super::OBSTACLE_TIMEOUT);
+    while let Some(stack) = client.list_stacks().await?.into_iter().find(|it| it.name == name) {
+        match stack.state() {
+            v1::stack::State::Removing => break,
+            v1::stack::State::Done => {
+                eprintln!("the cluster runs stack {name}");
+                break;
+            }
+            v1::stack::State::Deploying if Instant::now() < deadline => {
+                tokio::time::sleep(super::POLL_INTERVAL).await
+            }
+            _ => return Err(Failure::failed(format!("the restored stack {name} has not started"))),
+        }
+    }
+    Ok(())
 }

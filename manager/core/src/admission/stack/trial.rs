@@ -125,6 +125,11 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
         }
     }
 
+    /// Returns the parts as a command that adds no revision.
+    pub fn into_parts(self) -> AdmittedCommand {
+        AdmittedCommand { actions: self.actions, claims: self.claims, subject: CommandSubject::Nothing }
+    }
+
     /// The storage that services use before the deployment.
     pub fn storage_in_use(&self) -> StorageInUse<'b> {
         self.admission.storage_in_use()
