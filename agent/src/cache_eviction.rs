@@ -20,9 +20,10 @@ const ROUND_SECONDS: [u64; 5] = [86_400, 3_600, 300, 15, 0];
 pub(crate) async fn run(executor: Arc<dyn Executor>, queries: CoreQueries) {
     let Some(directory) = executor.cache_directory() else { return std::future::pending().await };
     let Ok(mut requests) = eviction::subscribe(directory) else { return std::future::pending().await };
-    let is_below = |reserves| {
-        DiskSpace::for_path(directory).is_ok_and(|it| it.is_below(reserves) || it.free_bytes < MIN_FREE_BYTES)
+    let lacks = |reserves, bytes| {
+        DiskSpace::for_path(directory).is_ok_and(|it| it.is_below(reserves) || it.free_bytes < bytes)
     };
+    let is_below = |reserves| lacks(reserves, MIN_FREE_BYTES);
     let mut pause = CHECK_INTERVAL;
     loop {
         let request = tokio::time::timeout(pause, requests.recv()).await.ok().flatten();
@@ -32,9 +33,12 @@ pub(crate) async fn run(executor: Arc<dyn Executor>, queries: CoreQueries) {
             for seconds in
                 ROUND_SECONDS.into_iter().filter(|it| is_urgent || cache == Cache::Images && *it > 0)
             {
-                if (if extent == Some(Extent::Everything) { seconds == 0 } else { is_below(reserves) })
-                    && let Some(needed) = queries.needed_images().await
-                {
+                let is_due = match extent {
+                    Some(Extent::Everything) => seconds == 0,
+                    Some(Extent::FreeBytes(bytes)) => lacks(0, bytes),
+                    Some(Extent::Enough) | None => is_below(reserves),
+                };
+                if is_due && let Some(needed) = queries.needed_images().await {
                     executor.evict(cache, Duration::from_secs(seconds), needed).await;
                 }
             }

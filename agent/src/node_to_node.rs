@@ -108,7 +108,13 @@ impl VolumeTransfers {
             let (name, id) = (&*key.volume, &*key.id.to_string());
             receive(
                 stream,
-                Destination { directory: &directory, name, id, keep_free_bytes: RESERVED_FREE_BYTES },
+                Destination {
+                    directory: &directory,
+                    name,
+                    id,
+                    keep_free_bytes: RESERVED_FREE_BYTES,
+                    free_up_space: Some(swarm_image::eviction::free_up_space),
+                },
             )
         });
         received.await.map_err(|error| error.to_string())?.map_err(|error| chain(&error))

@@ -43,8 +43,10 @@ pub(crate) const RESERVED_FREE_BYTES: u64 = 1 << 30;
 /// Free space is reported in multiples of this, because the exact value changes constantly.
 const FREE_SPACE_STEP_BYTES: u64 = 256 << 20;
 
-pub(crate) fn free_bytes(volumes: &Path) -> Option<u64> {
-    let free = DiskSpace::for_path(volumes).ok()?.free_bytes.saturating_sub(RESERVED_FREE_BYTES);
+/// Counts `cache_bytes` as free, because an incoming volume evicts them.
+pub(crate) fn free_bytes(volumes: &Path, cache_bytes: u64) -> Option<u64> {
+    let free =
+        (DiskSpace::for_path(volumes).ok()?.free_bytes + cache_bytes).saturating_sub(RESERVED_FREE_BYTES);
     Some(free - free % FREE_SPACE_STEP_BYTES)
 }
 

@@ -211,7 +211,7 @@ impl Engine {
         // Only the leader checks its disk space. Other managers forward the command to the leader.
         if C::NEEDS_DISK_SPACE
             && self.is_leader()
-            && let Err(error) = self.0.disk_space.check()
+            && let Err(error) = self.0.disk_space.check().await
         {
             return Err(self.step_down_or_reject(error).await);
         }
@@ -280,8 +280,8 @@ impl Engine {
     }
 
     /// Fails with a message for the operator if this manager's disk has no space for new data, such as an image.
-    pub fn check_disk_space(&self) -> Result<(), ApiError> {
-        self.0.disk_space.check()
+    pub async fn check_disk_space(&self) -> Result<(), ApiError> {
+        self.0.disk_space.check().await
     }
 
     /// Returns false if the node has no session here, or was disconnected for being too slow.

@@ -75,7 +75,7 @@ impl DockerEngine {
             Ok(DockerInventory {
                 files,
                 json: all.to_string(),
-                free_bytes: free_bytes(&store).unwrap_or(0),
+                free_bytes: free_bytes(&store, 0).unwrap_or(0),
                 ..inventory
             })
         })

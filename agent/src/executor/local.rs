@@ -188,7 +188,8 @@ impl LocalExecutor {
         node.task_tracker.spawn(vital_task(data_path::uplink::watch(Arc::clone(&data_path))));
         node.task_tracker.spawn(vital_task(leases::renew_leases(Arc::clone(&containers))));
         node.task_tracker.spawn(vital_task(state_writer::run_writer(Arc::clone(&node))));
-        node.task_tracker.spawn(vital_task(storage::report_sizes(Arc::clone(&storage))));
+        let meter = UsageMeter::new(&node);
+        node.task_tracker.spawn(vital_task(storage::report_sizes(Arc::clone(&storage), Arc::clone(&meter))));
         node.task_tracker.spawn(vital_task(storage::report_docker(Arc::clone(&node))));
         node.task_tracker.spawn(vital_task(storage::sweep_trash(Arc::clone(&storage))));
         node.task_tracker.spawn(vital_task(disk_probe::monitor_disks(Arc::clone(&node))));
@@ -196,7 +197,6 @@ impl LocalExecutor {
         node.task_tracker.spawn(vital_task(disk_watch::enforce_disk_limits(Arc::clone(&node))));
         node.task_tracker
             .spawn(vital_task(log_history::maintain(containers.log_history(), node.stopping.clone())));
-        let meter = UsageMeter::new(&node);
         node.task_tracker.spawn(vital_task(Arc::clone(&meter).watch_memory(Arc::clone(&node))));
         node.task_tracker.spawn(vital_task(Arc::clone(&meter).run(node.stopping.clone())));
         Ok((Arc::new(Self { builds, containers, storage, data_path, meter, node }), recovered))

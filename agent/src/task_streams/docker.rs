@@ -184,7 +184,13 @@ fn copy_directory(
         memory: executor.volume_writers().map(|it| it.copy_memory()).unwrap_or_default(),
         ..Options::default()
     };
-    let destination = Destination { directory, name, id: "0", keep_free_bytes };
+    let destination = Destination {
+        directory,
+        name,
+        id: "0",
+        keep_free_bytes,
+        free_up_space: Some(swarm_image::eviction::free_up_space),
+    };
     let copy = LocalCopy::start_as(source, destination, &options, Arc::clone(&control.is_cancelled));
     let result =
         copy.and_then(|copy| run_rounds(copy, control)).map_err(|error| io::Error::other(chain(&error)));

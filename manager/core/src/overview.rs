@@ -27,6 +27,7 @@ mod node_loss;
 mod nodes;
 mod notices;
 mod outage;
+mod platforms;
 mod problems;
 mod quorum;
 mod recent_changes;
@@ -243,6 +244,7 @@ impl OverviewCache {
             .chain(self.node_loss.notice.clone())
             .chain(routes::error_notices(view, now))
             .chain(routes::plaintext_notice(view, now))
+            .chain(platforms::missing_platform_notices(view, now))
             .chain(recovery::recovery_notices(view))
             .chain(adoptions::notices(view, now))
             .chain(identity::token_notices(view, now))

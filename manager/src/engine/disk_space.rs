@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use swarm_image::eviction::{self, Extent};
 use swarm_manager_core::api::ApiError;
 use tracing::{info, warn};
 
@@ -17,6 +18,7 @@ pub const RESERVE_BYTES: u64 = 64 << 20;
 pub const RESUME_FREE_BYTES: u64 = RESERVE_BYTES + (8 << 20);
 /// The maximum age of a free-space reading. The Raft log grows by only a few megabytes in that time.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(20);
+const EVICTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The free space that a manager needs at startup, when it writes some files of a few KiB.
 const MIN_STARTUP_BYTES: u64 = 4 << 20;
@@ -50,8 +52,19 @@ impl DiskSpaceMonitor {
         Self { directory: directory.to_owned(), reading: Mutex::default() }
     }
 
-    /// Fails with a message for the operator if there is too little space for new data.
-    pub fn check(&self) -> Result<(), ApiError> {
+    /// Fails with a message for the operator if there is too little space for new data, even without the node's caches.
+    pub async fn check(&self) -> Result<(), ApiError> {
+        if self.check_reading().is_ok() {
+            return Ok(());
+        }
+        let directory = self.directory.clone();
+        let evicted = tokio::task::spawn_blocking(move || eviction::evict(&directory, Extent::Enough));
+        drop(tokio::time::timeout(EVICTION_TIMEOUT, evicted).await);
+        self.reading.lock().measured_at = None;
+        self.check_reading()
+    }
+
+    fn check_reading(&self) -> Result<(), ApiError> {
         let mut reading = self.reading.lock();
         if reading.measured_at.is_none_or(|at| at.elapsed() >= REFRESH_INTERVAL) {
             self.refresh(&mut reading);

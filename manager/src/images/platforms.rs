@@ -104,13 +104,14 @@ impl Images {
         .await
     }
 
-    /// The same parts give the same digest, in any order.
+    /// The same parts give the same digest, in any order. If parts are missing, `missing` lists the required ones, and
+    /// the result is empty unless an earlier image has them.
     pub async fn combine(
         &self,
         by: Principal,
         mut digests: Vec<String>,
         names: Vec<Reference>,
-        is_incomplete: bool,
+        missing: Option<&[String]>,
     ) -> Result<Vec<Arc<Image>>, ImageError> {
         let _gc_guard = self.0.gc_lock.read().await;
         let gone = || {
@@ -130,7 +131,14 @@ impl Images {
         let mut whole = ImportedImage { names, ..images.pop().ok_or_else(gone)? };
         images.into_iter().for_each(|it| whole.merge(it));
         // Another digest would replace the tasks of an unchanged image, only because some node is away.
-        if is_incomplete && let Some(earlier) = self.for_caller(&by).find_superset(&whole).await? {
+        let earlier =
+            if missing.is_some() { self.for_caller(&by).find_superset(&whole).await? } else { None };
+        let stored = earlier.iter().flat_map(|it| it.other_platforms.iter().chain([&it.platform]));
+        let stored = Vec::from_iter(stored.map(ToString::to_string));
+        if missing.into_iter().flatten().any(|it| !stored.contains(it)) {
+            return Ok(Vec::new());
+        }
+        if let Some(earlier) = earlier {
             let mut named = Vec::new();
             for name in &whole.names {
                 named.push(

@@ -40,7 +40,7 @@ impl Operations {
         keeps_untagged: bool,
         stack: &str,
     ) -> Result<Vec<Arc<Image>>, OperationError> {
-        self.engine.check_disk_space()?;
+        self.engine.check_disk_space().await?;
         Ok(self.images.for_stack(stack).load(by, source, keeps_untagged).await?)
     }
 
@@ -51,7 +51,7 @@ impl Operations {
         image: v1::NewImage,
         source: impl Read + Send + 'static,
     ) -> Result<Arc<Image>, OperationError> {
-        self.engine.check_disk_space()?;
+        self.engine.check_disk_space().await?;
         Ok(self.images.add_layer(by, image, source).await?)
     }
 
@@ -63,17 +63,17 @@ impl Operations {
         source: impl Read + Send + 'static,
         pinned: Option<PinnedLayers>,
     ) -> Result<Vec<Arc<Image>>, OperationError> {
-        self.engine.check_disk_space()?;
+        self.engine.check_disk_space().await?;
         Ok(self.images.for_stack(stack).load_built(by, source, names, pinned).await?)
     }
 
     /// Dropping the receiver cancels the pull. A lack of disk space fails at once; any other error is the last item.
-    pub fn pull_image(
+    pub async fn pull_image(
         &self,
         by: Principal,
         request: PullRequest,
     ) -> Result<ProgressReceiver<Arc<Image>>, OperationError> {
-        self.engine.check_disk_space()?;
+        self.engine.check_disk_space().await?;
         let images = self.images.clone();
         Ok(spawn_transfer(async move |meter| {
             let image = images.pull(by, request, |step| meter.report(&step)).await?;

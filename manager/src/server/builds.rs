@@ -138,7 +138,7 @@ async fn import_image(
 ) -> ImportResult {
     let (started, pinned) = (Instant::now(), operations.task_streams.take_pinned_layers(build));
     if is_part {
-        operations.engine.check_disk_space()?;
+        operations.engine.check_disk_space().await?;
         let digest = operations.images.load_part(&by, archive, pinned).await?.to_string();
         return Ok(v1::BuiltImage { images: vec![v1::Image { digest, ..Default::default() }] });
     }
@@ -209,7 +209,7 @@ pub async fn load_finished_layers(
     chunks: Streaming<v1::FinishedLayersPiece>,
 ) -> Reply<v1::ImageRef> {
     let (build, names) = find_build(operations, stream, node)?;
-    operations.engine.check_disk_space().map_err(OperationError::from)?;
+    operations.engine.check_disk_space().await.map_err(OperationError::from)?;
     let (sender, archive) = Upload::channel();
     let _uploading = AbortOnDropHandle::new(tokio::spawn(receive_upload(chunks, |chunk| chunk.data, sender)));
     let loaded =

@@ -92,7 +92,7 @@ impl Images for ImageCalls {
     async fn pull(&self, request: Request<v1::PullImageRequest>) -> Reply<Self::PullStream> {
         let (by, v1::PullImageRequest { name, login, platform }) = split_principal(request)?;
         let request = PullRequest { name, platform, login: login.map(to_credentials) };
-        Ok(stream_response(self.operations.pull_image(by, request)?, |step| {
+        Ok(stream_response(self.operations.pull_image(by, request).await?, |step| {
             let TransferProgress { done_bytes, total_bytes, result } = step?;
             let message = if result.is_some() { "done" } else { "pulling" }.to_owned();
             let image = result.map(|image| image.as_ref().into());
@@ -169,17 +169,21 @@ impl Images for ImageCalls {
                 swarm_manager_core::api::GetBuildPlatforms(super::services::valid_specs(request.services)),
             )
             .await?;
-        let [required, optional] =
-            [plan.required, plan.optional].map(|all| all.iter().map(ToString::to_string).collect());
-        Ok(Response::new(v1::BuildPlan { required, optional }))
+        let [required, optional, unavailable] = [plan.required, plan.optional, plan.unavailable]
+            .map(|all| all.iter().map(ToString::to_string).collect());
+        Ok(Response::new(v1::BuildPlan { required, optional, unavailable }))
     }
 
     async fn combine(&self, request: Request<v1::CombineImagesRequest>) -> Reply<v1::LoadImageResponse> {
-        let (by, v1::CombineImagesRequest { digests, names, stack, is_incomplete }) =
+        let (by, v1::CombineImagesRequest { digests, names, stack, is_incomplete, required }) =
             split_principal(request)?;
         let names = names.iter().map(|it| crate::images::parse_new_name(it)).collect::<Result<_, _>>()?;
-        let images =
-            self.operations.images.for_stack(&stack).combine(by, digests, names, is_incomplete).await;
+        let images = self
+            .operations
+            .images
+            .for_stack(&stack)
+            .combine(by, digests, names, is_incomplete.then_some(&required[..]))
+            .await;
         self.operations.images.collect_garbage();
         Ok(Response::new(v1::LoadImageResponse { images: views::wire_images(&images?) }))
     }

@@ -81,6 +81,12 @@ fn is_vip(mode: &EndpointMode) -> bool {
 }
 
 impl ServiceSpec {
+    /// Whether the specs differ in more than their scale and whether they are stopped, which a rollback keeps.
+    pub fn differs_for_rollback(&self, other: &Self) -> bool {
+        let (mode, stopped, docker_as_sent) = (other.mode, other.stopped, other.docker_as_sent.clone());
+        Self { mode, stopped, docker_as_sent, ..self.clone() } != *other
+    }
+
     /// Whether this is a stopped container of the Docker API. As in Docker, its published ports and static addresses
     /// are checked only when it starts, because Compose creates a replacement while the old container runs. A
     /// container that only gets a node for its files counts as stopped.
@@ -126,6 +132,9 @@ pub struct Service {
     /// The spec that the last update replaced, if that update created no revision, e.g. because it only scaled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaced_spec: Option<Arc<ServiceSpec>>,
+    /// A job's spec before its last change that created no revision. Scaling and stopping do not count as changes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub overwritten_job_spec: Option<Arc<ServiceSpec>>,
     /// Whether no container of this service has started yet, so that its slots have written no data.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unwritten: bool,

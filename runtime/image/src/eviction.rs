@@ -27,6 +27,8 @@ static SHORTAGES: AtomicU64 = AtomicU64::new(0);
 pub enum Extent {
     /// The oldest entries, until the disk has space.
     Enough,
+    /// The oldest entries, until this many bytes are free.
+    FreeBytes(u64),
     /// For a writer that has failed and removed its files, so that the free space says nothing.
     Everything,
 }
@@ -61,6 +63,11 @@ pub fn evict(directory: &Path, extent: Extent) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(wait),
         Ok(_) | Err(_) => wait(),
     }
+}
+
+/// Blocks until this many bytes are free, or the caches on the directory's disk are empty.
+pub fn free_up_space(directory: &Path, bytes: u64) {
+    evict(directory, Extent::FreeBytes(bytes));
 }
 
 /// Fails if the disk is nearly full even after an eviction. May block.

@@ -32,7 +32,7 @@ impl LocalCopy {
     ) -> Result<Self, SendError> {
         Self::start_as(
             volume,
-            Destination { directory, name: COPY_NAME, id: "0", keep_free_bytes },
+            Destination { directory, name: COPY_NAME, id: "0", keep_free_bytes, free_up_space: None },
             options,
             cancelled,
         )
@@ -45,14 +45,16 @@ impl LocalCopy {
         options: &Options,
         cancelled: Arc<AtomicBool>,
     ) -> Result<Self, SendError> {
-        let Destination { directory, keep_free_bytes, .. } = to;
+        let Destination { directory, keep_free_bytes, free_up_space, .. } = to;
         let (name, id) = (to.name.to_owned(), to.id.to_owned());
         let failed = |source| SendError::Connection { source };
         let ((sending, receiving), owned) = (UnixStream::pair().map_err(failed)?, directory.to_owned());
         let receiver = thread::Builder::new().name("volume-snapshot".to_owned()).spawn(move || {
             // The sender reports all errors.
-            let _ =
-                receive(receiving, Destination { directory: &owned, name: &name, id: &id, keep_free_bytes });
+            let _ = receive(
+                receiving,
+                Destination { directory: &owned, name: &name, id: &id, keep_free_bytes, free_up_space },
+            );
         });
         let receiver = JoinOnDrop(Some(receiver.map_err(failed)?));
         let sender = Sender::start(volume, Cancellable(sending, cancelled), options)?;

@@ -13,7 +13,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::fs::{
-    FlockOperation, Mode, OFlags, RenameFlags, flock, fstatvfs, fsync, open, openat, renameat_with, syncfs,
+    FlockOperation, Mode, OFlags, RenameFlags, flock, fsync, open, openat, renameat_with, statvfs, syncfs,
 };
 use rustix::io::Errno;
 use swarm_remove::remove_tree;
@@ -40,13 +40,18 @@ pub struct Destination<'a> {
     /// The ID of this transfer. Until the copy is complete, it is named `NAME.incoming-ID`.
     pub id: &'a str,
     pub keep_free_bytes: u64,
+    pub free_up_space: Option<FreeUpSpace>,
 }
+
+/// Tries to leave this many bytes free on the directory's disk.
+type FreeUpSpace = fn(&Path, u64);
 
 #[derive(Debug)]
 pub struct PartialCopy {
     name: String,
     directory: OwnedFd,
     keep_free_bytes: u64,
+    free_up_space: Option<FreeUpSpace>,
     path: PathBuf,
     /// The copy's working directory. It is locked so that the cleanup of abandoned copies skips it.
     work_dir: OwnedFd,
@@ -124,6 +129,7 @@ impl PartialCopy {
             name: to.name.to_owned(),
             directory,
             keep_free_bytes: to.keep_free_bytes,
+            free_up_space: to.free_up_space,
             path,
             work_dir,
             volume,
@@ -143,7 +149,8 @@ impl PartialCopy {
 
     pub fn check_free_space(&self, bytes: u64) -> Result<(), String> {
         // The data of earlier attempts is reused or removed, so its space counts as available.
-        check_free_space(&self.directory, bytes, self.keep_free_bytes.saturating_sub(self.reusable_bytes))
+        let needed = bytes.saturating_add(self.keep_free_bytes.saturating_sub(self.reusable_bytes));
+        check_free_space(&self.path, needed, self.free_up_space)
     }
 
     /// Keeps the directory on drop, so that a later attempt can continue.
@@ -184,12 +191,19 @@ impl PartialCopy {
     }
 }
 
-pub fn check_free_space(directory: impl AsFd, bytes: u64, keep_free_bytes: u64) -> Result<(), String> {
-    let disk = fstatvfs(directory).map_err(|error| error.to_string())?;
+pub fn check_free_space(
+    directory: &Path,
+    needed: u64,
+    free_up_space: Option<FreeUpSpace>,
+) -> Result<(), String> {
+    let disk = statvfs(directory).map_err(|error| error.to_string())?;
     let free = disk.f_bavail * disk.f_frsize;
-    let needed = bytes.saturating_add(keep_free_bytes);
     if free >= needed {
         return Ok(());
+    }
+    if let Some(free_up_space) = free_up_space {
+        free_up_space(directory, needed);
+        return check_free_space(directory, needed, None);
     }
     let mib = |bytes: u64| bytes >> 20;
     Err(format!("not enough disk space: {} MiB free, {} MiB needed", mib(free), mib(needed)))

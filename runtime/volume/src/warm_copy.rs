@@ -262,8 +262,8 @@ impl<'a> WarmCopy<'a> {
             }
             (CopyStage::Incremental { .. }, message) => {
                 if matches!(message, CopyMessage::Check | CopyMessage::EndRound) {
-                    let directory = File::open(self.destination.directory).map_err(unwritable)?;
-                    check_free_space(directory, 0, self.destination.keep_free_bytes)?;
+                    let Destination { directory, keep_free_bytes, free_up_space, .. } = self.destination;
+                    check_free_space(directory, keep_free_bytes, free_up_space)?;
                     self.check_log_size().map_err(unwritable)??;
                 }
                 self.append_to_log(&message, data).map_err(unwritable)?;

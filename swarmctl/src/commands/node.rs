@@ -67,7 +67,7 @@ pub async fn run(client: &Client, command: NodeCommand) -> Result<()> {
         NodeCommand::Rm { nodes, force } => {
             for name in nodes {
                 let found = get(client, &name).await?;
-                let data = super::relocate::data_on_node(client, &found.id).await?;
+                let data = super::relocate::data_on_node(client, &found).await?;
                 client.nodes().remove(v1::RemoveNodeRequest { node_id: found.id.clone(), force }).await?;
                 if !data.is_empty() {
                     eprintln!("warning: this data stays only on the disk of {name}: {}", data.join(", "));

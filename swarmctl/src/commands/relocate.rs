@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use swarm_model::ServiceSpec;
 use swarm_proto::v1;
 
 use super::node_drain::format_names;
@@ -23,7 +24,14 @@ pub enum NodeEvent<'a> {
 }
 
 /// Lists the node's volumes, also unused ones, and the host paths that services wrote to there.
-pub async fn data_on_node(client: &Client, node: &str) -> Result<Vec<String>> {
+pub async fn data_on_node(client: &Client, node: &v1::Node) -> Result<Vec<String>> {
+    // A drain removes the records of a global service's tasks.
+    let runs_on_node = |spec: &v1::ServiceSpec| {
+        ServiceSpec::try_from(spec.clone()).is_ok_and(|spec| {
+            spec.mode.is_global() && spec.task.placement.constraints.iter().all(|it| node.satisfies(it))
+        })
+    };
+    let node = node.id.as_str();
     let has_copy = |volume: &&v1::Volume| {
         ["", node].contains(&&*volume.owner_id)
             && volume.copies.iter().any(|it| it.node_id == node && !it.being_deleted)
@@ -32,7 +40,10 @@ pub async fn data_on_node(client: &Client, node: &str) -> Result<Vec<String>> {
     let mut data = Vec::from_iter(volumes.iter().filter(has_copy).map(|it| format!("volume {}", it.name)));
     for service in client.list_services().await? {
         let paths = Vec::from_iter(service.spec.iter().flat_map(super::overview::backups::writable_binds));
-        if !paths.is_empty() && client.tasks_of(&service.id).await?.iter().any(|it| it.node_id == node) {
+        if !paths.is_empty()
+            && (service.spec.iter().any(runs_on_node)
+                || client.tasks_of(&service.id).await?.iter().any(|it| it.node_id == node))
+        {
             data.extend(paths.iter().map(|path| format!("{path} of service {}", service.name())));
         }
     }

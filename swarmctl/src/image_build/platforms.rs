@@ -5,7 +5,7 @@ use swarm_proto::v1;
 use super::progress::BuildDisplay;
 use crate::connection::client::Client;
 use crate::connection::older_managers::require_format;
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 
 async fn plan(client: &Client, listed: &str, services: Vec<v1::ServiceSpec>) -> Result<v1::BuildPlan> {
     if listed.contains(',') {
@@ -15,7 +15,7 @@ async fn plan(client: &Client, listed: &str, services: Vec<v1::ServiceSpec>) -> 
         let listed = std::collections::BTreeSet::from_iter(listed.split(',').map(|it| it.trim().to_owned()));
         // A Compose file may list platforms for other clusters too.
         let (required, optional) = listed.into_iter().partition(|_| services.is_empty());
-        return Ok(v1::BuildPlan { required, optional });
+        return Ok(v1::BuildPlan { required, optional, unavailable: Vec::new() });
     }
     match client.images().plan_build(v1::PlanBuildRequest { services }).await {
         // Older managers deny a call that they do not know. If the caller may not build, the build says so.
@@ -28,7 +28,7 @@ async fn plan(client: &Client, listed: &str, services: Vec<v1::ServiceSpec>) -> 
     }
 }
 
-/// Skips a platform whose build fails, unless a service cannot leave it.
+/// Skips a platform whose build fails, unless a service cannot leave it. An unchanged image keeps a platform whose nodes are away.
 pub async fn build_each(
     client: &Client,
     mut request: v1::BuildImage,
@@ -36,11 +36,20 @@ pub async fn build_each(
     display: &mut BuildDisplay,
     build: impl AsyncFn(v1::BuildImage, &mut BuildDisplay) -> Result<v1::BuiltImage>,
 ) -> Result<v1::BuiltImage> {
-    let v1::BuildPlan { required, optional } = plan(client, &request.platform, users).await?;
+    let v1::BuildPlan { required, optional, unavailable } = plan(client, &request.platform, users).await?;
+    let is_blocked = required.iter().any(|it| unavailable.contains(it));
+    let explain = |failure: Failure| {
+        if !is_blocked || failure.has_hint() {
+            return failure;
+        }
+        failure.hint(
+            "make a node of that platform available, or deploy the earlier images: swarmctl up --no-build",
+        )
+    };
     let mut platforms = [&required[..], &optional].concat();
     if platforms.len() < 2 {
         request.platform = platforms.pop().unwrap_or_default();
-        return build(request, display).await;
+        return build(request, display).await.map_err(explain);
     }
     let (mut digests, mut failures) = (Vec::new(), Vec::new());
     for platform in platforms {
@@ -53,17 +62,33 @@ pub async fn build_each(
         };
         match build(part, display).await {
             Ok(built) => digests.extend(built.images.into_iter().map(|it| it.digest)),
-            Err(failure) if required.contains(&platform) => return Err(failure.with_subject(&platform)),
+            Err(failure) if required.contains(&platform) && !unavailable.contains(&platform) => {
+                return Err(failure.with_subject(&platform));
+            }
             Err(failure) => failures.push((platform, failure)),
         }
     }
     if digests.is_empty() && !failures.is_empty() {
+        return Err(explain(failures.swap_remove(0).1));
+    }
+    let name = request.names.join(", ");
+    // After a failed step, the earlier build would run outdated code.
+    let is_incomplete = !failures.is_empty() && failures.iter().all(|it| unavailable.contains(&it.0));
+    let required = Vec::from_iter(failures.iter().map(|it| it.0.clone()).filter(|it| required.contains(it)));
+    if !is_incomplete && !required.is_empty() {
         return Err(failures.swap_remove(0).1);
     }
-    let (name, is_incomplete) = (request.names.join(", "), !failures.is_empty());
-    let combination =
-        v1::CombineImagesRequest { digests, names: request.names, stack: request.stack, is_incomplete };
+    let combination = v1::CombineImagesRequest {
+        digests,
+        names: request.names,
+        stack: request.stack,
+        is_incomplete,
+        required,
+    };
     let images = client.images().combine(combination).await?.into_inner().images;
+    if images.is_empty() && is_incomplete {
+        return Err(explain(failures.swap_remove(0).1));
+    }
     for (platform, failure) in failures {
         let mut stored = images.iter().flat_map(|it| it.platform.iter().chain(&it.other_platforms));
         let effect = if stored.any(|it| format!("{}/{}", it.os, it.arch) == platform) {

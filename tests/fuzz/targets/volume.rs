@@ -16,7 +16,8 @@ fuzz_target!(|input: &[u8]| {
     static JAIL: std::sync::LazyLock<Jail> = std::sync::LazyLock::new(|| Jail::new("volume"));
     let received_bytes: Vec<u8> = input.split(|byte| *byte == b'\n').flat_map(encode_message).collect();
     JAIL.run(|inside| {
-        let to = Destination { directory: inside, name: "data", id: "1", keep_free_bytes: 0 };
+        let to =
+            Destination { directory: inside, name: "data", id: "1", keep_free_bytes: 0, free_up_space: None };
         let names =
             || std::fs::read_dir(inside).expect("it is there").map(|entry| entry.expect("it can be read"));
         let received = receive(Peer(Cursor::new(&received_bytes)), to);

@@ -48,7 +48,13 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
         stream.set_nodelay(true)?;
         let directory = to.path();
         let receiver = std::thread::spawn(move || {
-            let to = Destination { directory: &directory, name: "data", id: "1", keep_free_bytes: 0 };
+            let to = Destination {
+                directory: &directory,
+                name: "data",
+                id: "1",
+                keep_free_bytes: 0,
+                free_up_space: None,
+            };
             receive(listener.accept()?.0, to).context("the volume did not arrive")
         });
         let detection = if options.hashing { ChangeDetection::Hashing } else { ChangeDetection::Auto };

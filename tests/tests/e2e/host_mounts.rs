@@ -200,21 +200,26 @@ fn services_that_share_a_host_directory_run_on_one_node() {
 
 #[test]
 fn a_new_service_waits_for_the_writer_of_a_linked_directory_and_data_that_leaves_is_named() {
-    let cluster = Cluster::start(2).with_busybox();
-    cluster.run_on(1, &format!("cd '{}'; mkdir real; ln -s real link", cluster.path("")));
-    let create = |name: &str, flags: &str, script: &str| {
+    let mut cluster = Cluster::start(2).with_busybox();
+    cluster.run_on(1, &format!("cd '{}'; mkdir real; ln -s real old; ln -s real link", cluster.path("")));
+    let create = |cluster: &Cluster, name: &str, flags: &str, script: &str| {
         let mount = format!("type=bind,source={},target=/data", cluster.path(name));
         cluster.ctl_ok(&format!("service create --name {name} --constraint node.role==worker --mount {mount} {flags} busybox:1 sh -c '{script}; sleep 1d & wait'"))
     };
     create(
-        "real",
+        &cluster,
+        "old",
         "--mount source=part-{{.Task.Slot}},target=/part",
         r#"trap "sleep 2; echo old >>/data/log; exit" TERM"#,
     );
-    cluster.ctl_ok("service rm --detach real");
-    create("link", "--mode global --stop-signal KILL", "echo new >>/data/log");
+    cluster.kill_and_restart(2);
+    cluster.wait_text(1, "exec old echo reachable", 0, "reachable");
+    cluster.ctl_ok("service rm --detach old");
+    create(&cluster, "link", "--mode global --stop-signal KILL", "echo new >>/data/log");
     cluster.wait_text(1, "exec link cat /data/log", 0, "old new");
     cluster.wait_text(1, "volume ls", 0, "part-1");
+    cluster.ctl_ok("node update --availability drain node-2");
+    cluster.wait_output(1, "service ps --quiet link", |it| it.stdout.is_empty());
     let removal = cluster.ctl("node rm --force node-2");
     ["volume part-1", "link of service link"].iter().for_each(|it| removal.assert_exit(0, it));
     cluster.ctl_at(2, "cluster leave --force").assert_exit(0, "volumes/part-1");

@@ -54,7 +54,18 @@ fn an_image_is_built_and_stored_for_each_platform_that_its_service_may_run_on() 
     cluster.ctl_ok("node update --availability active node-2");
     up(portable, "db", &format!("platform: linux/{OTHER}, volumes: ['./files:/data']")).assert_code(0);
     assert_eq!(built_for("shop_db", 1), [OTHER]);
+    up(portable, "db", "volumes: ['./files:/data']").assert_code(0);
+    cluster.ctl_ok("node update --availability pause node-2");
+    up(portable, "db", "volumes: ['./files:/data']").assert_exit(0, "up to date");
+    up(&format!("{portable}ENV V=2"), "db", "volumes: ['./files:/data']").assert_exit(1, "--no-build");
+    cluster.ctl_ok("node update --availability active node-2");
     up("FROM busybox:1", "db", "volumes: ['./files:/data']").assert_exit(1, &format!("linux/{OTHER}"));
+    let per_platform = format!("{portable}COPY $TARGETARCH /script\nRUN sh /script");
+    cluster.write(&format!("shop/{OWN}"), "true");
+    for (script, expected) in [("true", ""), ("false", "will not run on")] {
+        cluster.write(&format!("shop/{OTHER}"), script);
+        up(&per_platform, "web", "scale: 0").assert_exit(0, expected);
+    }
     up("FROM busybox:1", "web", "scale: 2").assert_exit(0, &format!("will not run on linux/{OTHER}"));
     assert!(cluster.wait_running("shop_web", 2).iter().all(|it| it.node == "node-1"));
 

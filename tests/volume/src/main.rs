@@ -34,7 +34,13 @@ fn main() -> anyhow::Result<()> {
         Side::Receive { directory, name } => {
             let listener = TcpListener::bind(("127.0.0.1", 0))?;
             print_line(&listener.local_addr()?.to_string())?;
-            let to = Destination { directory: &directory, name: &name, id: "trial", keep_free_bytes: 0 };
+            let to = Destination {
+                directory: &directory,
+                name: &name,
+                id: "trial",
+                keep_free_bytes: 0,
+                free_up_space: None,
+            };
             Ok(receive(listener.accept()?.0, to)?)
         }
     }

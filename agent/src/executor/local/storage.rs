@@ -16,6 +16,7 @@ use swarm_model::{MoveKey, NodeVolumes, TrashMetadata};
 
 use super::LocalNode;
 use super::data_path::DataPath;
+use super::usage_meter::UsageMeter;
 use crate::node_to_node::run_in_thread;
 use crate::volumes::replace::Disks;
 use crate::volumes::{VolumeLocks, VolumeSizeCache, VolumeStore, free_bytes};
@@ -54,21 +55,22 @@ impl Storage {
     }
 }
 
-pub(super) async fn report_sizes(storage: Arc<Storage>) {
+pub(super) async fn report_sizes(storage: Arc<Storage>, meter: Arc<UsageMeter>) {
     let mut sizes = VolumeSizeCache::default();
     let directory = storage.volumes.directory().to_owned();
     // Errors are ignored, because the directory does not exist until the first volume is created.
     let _ = tokio::task::spawn_blocking(move || crate::volumes::host_path::remove_temporary_dirs(&directory))
         .await;
     loop {
-        let known = storage.volumes.clone();
+        let (known, meter) = (storage.volumes.clone(), Arc::clone(&meter));
         let scan = tokio::task::spawn_blocking(move || {
             known.record_identities();
             let volumes = known.directory();
             let found = sizes.scan(volumes);
             let epochs = found.keys().filter_map(|name| Some((name.clone(), known.mounted_epoch(name)?)));
             let epochs = epochs.collect();
-            (NodeVolumes { sizes: found, epochs, free_bytes: free_bytes(volumes) }, sizes)
+            let free_bytes = free_bytes(volumes, meter.build_cache_bytes(volumes));
+            (NodeVolumes { sizes: found, epochs, free_bytes }, sizes)
         });
         let Ok((known, next_sizes)) = scan.await else { return };
         sizes = next_sizes;

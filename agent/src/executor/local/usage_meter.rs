@@ -141,6 +141,16 @@ impl UsageMeter {
         self.report().await;
     }
 
+    /// Returns the size of the build cache on the directory's disk, as of the last scan.
+    pub fn build_cache_bytes(&self, directory: &Path) -> u64 {
+        let Ok(device) = directory.metadata().map(|it| it.dev()) else { return 0 };
+        self.totals
+            .lock()
+            .as_ref()
+            .and_then(|it| it.get(&(device, Kind::BuildCache)))
+            .map_or(0, |it| it.bytes)
+    }
+
     fn scan(&self) {
         let mut sizes = self.sizes.lock();
         let totals = sizes.scan(&self.directories);

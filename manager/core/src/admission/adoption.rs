@@ -165,6 +165,13 @@ impl Admission<'_> {
     ) -> Result<AdmissionDecision, ApiError> {
         let record = self.new_adoption(&stack, request.request, AdoptionPhase::Replacing)?;
         check_size("the number of replaced volumes", request.volumes.len(), MAX_VOLUMES)?;
+        if self.store.trash_retention().is_zero() && !request.force && !request.volumes.is_empty() {
+            return Err(rejection(
+                "the trash is turned off, so a failed move could not restore the volumes; first run swarmctl \
+                 cluster update --trash-retention 24h, or add --force"
+                    .to_owned(),
+            ));
+        }
         let (mut entry, replaced) = self.remove_replaced(&stack, request)?;
         check_size("the size in bytes of the replaced stack", encoded_size(&replaced), MAX_REPLACED_BYTES)?;
         let expected = self.store.adoption(&stack).map_or(0, |it| it.token());

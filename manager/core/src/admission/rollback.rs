@@ -107,9 +107,10 @@ impl RollbackService {
 
 /// Returns the job's spec before its last change, if that change got no revision. A revision would have run the job.
 pub(super) fn overwritten_job_spec(service: &Service) -> Option<Arc<ServiceSpec>> {
-    let before = restored_spec(service, service.replaced_spec.as_ref().filter(|it| it.mode.is_job())?);
-    let docker_as_sent = service.spec.docker_as_sent.clone();
-    (ServiceSpec { docker_as_sent, ..(*before).clone() } != *service.spec).then_some(before)
+    // Formats before 16 have only the spec before the last update.
+    let before = service.overwritten_job_spec.as_ref().or(service.replaced_spec.as_ref())?;
+    (before.mode.is_job() && before.differs_for_rollback(&service.spec))
+        .then(|| restored_spec(service, before))
 }
 
 /// Returns the requested revision, or else the revision that the last update started from, which is known to have

@@ -19,7 +19,7 @@ use super::{
     MAX_SPEC_BYTES, MAX_TASKS, autoscale, data_rule, name_taken_error, proxy_ports, route_access,
 };
 use crate::orchestrator::{self, cron};
-use crate::store::{Action, ServiceUpdate};
+use crate::store::{Action, ServiceUpdate, Store};
 use crate::views::{ApiError, ResourceKind, ServiceView, lookup};
 pub(super) use revisions::is_paused;
 
@@ -56,10 +56,7 @@ impl Command for CreateService {
                  been removed; use a new ID"
             )));
         }
-        if let Some(holder) = admission.store.service_by_name(&spec.name) {
-            return Err(name_taken_error(&spec.name, &format!("service {}", holder.id)));
-        }
-        check_service_count(admission.store.service_count())?;
+        check_new_service(admission.store, &spec.name)?;
         autoscale::clamp_replicas(&mut spec, None)?;
         check_schedule(&spec, admission.now)?;
         admission.pin_file_versions(&mut spec)?;
@@ -101,6 +98,7 @@ impl Command for CreateService {
             replica_addresses: BTreeMap::new(),
             kind: None,
             replaced_spec: None,
+            overwritten_job_spec: None,
             is_unwritten: false,
             sleep_state: None,
             suspension: None,
@@ -445,6 +443,13 @@ pub(super) fn check_version(service: &Service, version: u64) -> Result<(), ApiEr
         let current = service.version;
         Err(ApiError::VersionMismatch { kind: ResourceKind::Service, base_version: version, current })
     }
+}
+
+fn check_new_service(store: &Store, name: &str) -> Result<(), ApiError> {
+    if let Some(holder) = store.service_by_name(name) {
+        return Err(name_taken_error(name, &format!("service {}", holder.id)));
+    }
+    check_service_count(store.service_count())
 }
 
 fn check_service_count(existing: usize) -> Result<(), ApiError> {

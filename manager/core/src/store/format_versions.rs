@@ -348,6 +348,7 @@ structs! {
         #[since(15, "")] kind,
         #[since(15, "")] suspension,
         #[since(14, "")] replaced_spec,
+        #[since(16, "")] overwritten_job_spec,
         #[since(15, "")] is_unwritten
     }
     ServiceRecord { service, removed }

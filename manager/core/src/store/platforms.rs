@@ -13,6 +13,8 @@ pub struct BuildPlatforms {
     /// The platforms of the nodes that a service cannot leave.
     pub required: BTreeSet<Platform>,
     pub optional: BTreeSet<Platform>,
+    /// Those of both sets that no node can build now.
+    pub unavailable: BTreeSet<Platform>,
 }
 
 fn is_available(node: &Node) -> bool {
@@ -172,6 +174,9 @@ impl Store {
             plan.optional.extend(self.nodes().map(|it| it.engine.platform.clone()));
         }
         plan.optional.retain(|it| !it.arch.is_empty() && !plan.required.contains(it));
+        let can_build =
+            |platform: &Platform| self.nodes().any(|it| it.engine.platform == *platform && is_available(it));
+        plan.unavailable = plan.required.union(&plan.optional).filter(|it| !can_build(it)).cloned().collect();
         plan
     }
 }

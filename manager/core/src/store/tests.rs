@@ -163,6 +163,7 @@ pub(crate) fn service(number: u8, name: &str, ports: Vec<PortSpec>) -> Service {
         replica_addresses: BTreeMap::new(),
         kind: None,
         replaced_spec: None,
+        overwritten_job_spec: None,
         is_unwritten: false,
         sleep_state: None,
         suspension: None,

@@ -4,7 +4,14 @@ use super::*;
 use crate::tree::FileKind;
 
 fn incoming(directory: &Path) -> PartialCopy {
-    PartialCopy::create(Destination { directory, name: "data", id: "1", keep_free_bytes: 0 }).unwrap()
+    PartialCopy::create(Destination {
+        directory,
+        name: "data",
+        id: "1",
+        keep_free_bytes: 0,
+        free_up_space: None,
+    })
+    .unwrap()
 }
 
 #[test]

@@ -31,7 +31,13 @@ fn directories_below_a_renamed_directory_keep_their_mode() {
     let receiver = std::thread::spawn(move || {
         receive(
             receiver_stream,
-            Destination { directory: &directory, name: "data", id: "1", keep_free_bytes: 0 },
+            Destination {
+                directory: &directory,
+                name: "data",
+                id: "1",
+                keep_free_bytes: 0,
+                free_up_space: None,
+            },
         )
     });
     let options = Options { detection: ChangeDetection::Hashing, ..Options::default() };

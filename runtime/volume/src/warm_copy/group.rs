@@ -124,7 +124,7 @@ mod tests {
             let home = tempfile::tempdir_in("/dev/shm").unwrap();
             let (source, directory) = (home.path(), &home.path().join("copies"));
             fs::create_dir(directory).unwrap();
-            let to = |name| Destination { directory, name, id: "1", keep_free_bytes: 0 };
+            let to = |name| Destination { directory, name, id: "1", keep_free_bytes: 0, free_up_space: None };
             std::thread::scope(|scope| {
                 let mut senders = VOLUMES.map(|name| {
                     fs::create_dir(source.join(name)).unwrap();

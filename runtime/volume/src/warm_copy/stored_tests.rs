@@ -17,7 +17,8 @@ fn a_recorded_copy_can_replace_its_volume() {
         let copies = entries(&directory);
         let id =
             copies.iter().find_map(|path| path.file_name()?.to_str()?.strip_prefix("data.held-")).unwrap();
-        let to = Destination { directory: &directory, name: "data", id, keep_free_bytes: 0 };
+        let to =
+            Destination { directory: &directory, name: "data", id, keep_free_bytes: 0, free_up_space: None };
         let snapshot = warm_copy_snapshot(to).unwrap().unwrap();
         let owner_moment: u64 = recording.text("worker/agent/state/moment.json").parse().unwrap();
         assert!((owner_moment - 60_000_000..=owner_moment).contains(&snapshot.at_micros), "{snapshot:?}");

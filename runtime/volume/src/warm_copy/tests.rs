@@ -17,7 +17,7 @@ fn filled_volume() -> (tempfile::TempDir, PathBuf, PathBuf) {
 }
 
 fn destination(directory: &Path) -> Destination<'_> {
-    Destination { directory, name: "data", id: "1", keep_free_bytes: 0 }
+    Destination { directory, name: "data", id: "1", keep_free_bytes: 0, free_up_space: None }
 }
 
 fn snapshot_at(at_micros: u64) -> SnapshotId {

@@ -218,6 +218,10 @@ fn a_rollback_of_a_jobs_label_keeps_its_image_and_runs_nothing() {
     world.update(
         ServiceSpec { labels: [("team".to_owned(), "a".to_owned())].into(), ..(*second).clone() }.into(),
     );
+    let labelled = world.service("job").service.spec.clone();
+    world.update(ServiceSpec { mode: replicated(1, 1).mode, ..(*labelled).clone() }.into());
+    world.update(labelled);
+    [true, false].into_iter().for_each(|it| world.set_stopped("job", it));
     assert_eq!(world.roll_back("job", None).unwrap().service.spec, second);
     assert_eq!(complete_tasks(&mut world), 0);
 }
@@ -244,9 +248,22 @@ fn a_job_does_not_wait_for_a_service_that_a_stack_rollback_has_removed() {
     };
     world.command(rollback).unwrap();
     world.run_for(minutes(10));
+    let mut partial = specs::deploy_request(&specs::stack("shop", &[&specs::service("web", 1)]));
+    partial.keep_removed = true;
+    world.command(partial).unwrap();
+    world.run_for(minutes(1));
     let mut kept = (*world.service("job").service.spec).clone();
     assert_eq!(kept.depends_on, second.depends_on);
     kept.task.force_update += 1;
     world.update(kept.into());
     assert_eq!(complete_tasks(&mut world), 1);
+}
+
+#[test]
+fn the_plan_for_a_scheduled_job_between_runs_counts_no_tasks() {
+    let (mut world, spec) = (TestWorld::with_agents(51, 1, 1), scheduled(OverlapPolicy::Skip));
+    world.command(specs::deploy_request(&specs::stack("shop", &[&spec]))).unwrap();
+    let larger = ServiceSpec { mode: replicated(3, 0).mode, ..spec };
+    let view = world.command(specs::deploy_request(&specs::stack("shop", &[&larger]))).unwrap();
+    assert_eq!(Vec::from_iter(view.changes.iter().map(|it| it.tasks)), [0]);
 }

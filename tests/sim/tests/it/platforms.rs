@@ -124,3 +124,17 @@ fn a_platform_whose_only_node_is_down_or_paused_is_ignored() {
         world.wait_running("shop_app", 1);
     }
 }
+
+#[test]
+fn status_names_a_global_service_whose_image_lacks_a_nodes_platform() {
+    let (mut world, mut spec) = (TestWorld::with_agents(85, 1, 1), specs::service("shop_app", 1));
+    add_arm_node(&mut world);
+    spec.mode = swarm_model::ServiceMode::Global;
+    spec.task.container.image.source = swarm_model::PullSource::Cluster;
+    for (offered, expected) in [("amd64", 1), ("amd64 arm64", 0)] {
+        spec.task.placement.platforms = platforms(offered);
+        deploy(&mut world, &spec);
+        let notices = crate::overview::overview(&mut world).notices.clone();
+        assert_eq!(notices.iter().filter(|it| it.cause.contains("which is linux/arm64")).count(), expected);
+    }
+}

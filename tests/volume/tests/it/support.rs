@@ -21,7 +21,13 @@ pub fn start_copy(
     let receiver = std::thread::spawn(move || {
         receive(
             there,
-            Destination { directory: &directory, name: VOLUME_NAME, id: "1", keep_free_bytes: 1 << 20 },
+            Destination {
+                directory: &directory,
+                name: VOLUME_NAME,
+                id: "1",
+                keep_free_bytes: 1 << 20,
+                free_up_space: None,
+            },
         )
     });
     (Sender::start(volume, here, options).unwrap(), receiver)

@@ -25,6 +25,7 @@ pub fn prepare(containers: Arc<Containers>, assignment: Arc<Assignment>) {
     });
 }
 
+/// Resolves the paths of a container that an earlier agent has started.
 pub fn adopt(node: Arc<LocalNode>, assignment: Arc<Assignment>) {
     node.task_tracker
         .clone()

@@ -5,13 +5,13 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_agent_core::{FoundContainer, RecoveredState, may_restart};
+use swarm_agent_core::{FoundContainer, RecoveredState, TaskRecord, may_restart};
 use swarm_errors::chain;
 use swarm_model::{TaskId, Timestamp};
 use swarm_runtime::{Container, FoundState, Outcome};
 use tokio_util::sync::DropGuard;
 
-use super::{Containers, discard_files, exit_from_outcome, file_system, idle, watch_exit};
+use super::{Containers, discard_files, exit_from_outcome, file_system, idle, prepare, watch_exit};
 use crate::executor::OpenLocalError;
 use crate::executor::local::health::TEST_CONTAINER_NAME;
 use crate::state_store::StoredState;
@@ -66,19 +66,7 @@ pub fn recover(containers: &Arc<Containers>) -> Result<RecoveredState, OpenLocal
             }
             FoundState::Running(container) => {
                 let pid = container.init_pid();
-                let container = Arc::new(container);
-                let docker_socket = adopt_docker_socket(containers, task, &container);
-                node.tasks.upsert(task, |local| {
-                    local.container = Some(Arc::clone(&container));
-                    local.is_adopted = true;
-                    local.docker_socket = docker_socket;
-                    if let Some(record) = record {
-                        local.apply_assignment(&record.assignment, &containers.node.config);
-                    }
-                });
-                crate::executor::local::live_changes::recover_pause(node, task, &container);
-                containers.log_forwarding.mark_running(task);
-                node.task_tracker.spawn(watch_exit(Arc::clone(containers), task, container));
+                adopt_running(containers, task, container, record);
                 FoundContainer::Running { pid: pid.cast_unsigned(), since: process_start_time(pid) }
             }
         };
@@ -90,6 +78,31 @@ pub fn recover(containers: &Arc<Containers>) -> Result<RecoveredState, OpenLocal
     }
     let StoredState { node, tasks, pre_reboot_tasks, networks } = stored;
     Ok(RecoveredState { node, tasks, containers: states, pre_reboot_tasks, networks })
+}
+
+fn adopt_running(
+    containers: &Arc<Containers>,
+    task: TaskId,
+    container: Container,
+    record: Option<&TaskRecord>,
+) {
+    let node = &containers.node;
+    let container = Arc::new(container);
+    let docker_socket = adopt_docker_socket(containers, task, &container);
+    node.tasks.upsert(task, |local| {
+        local.container = Some(Arc::clone(&container));
+        local.is_adopted = true;
+        local.docker_socket = docker_socket;
+        if let Some(record) = record {
+            local.apply_assignment(&record.assignment, &containers.node.config);
+        }
+    });
+    if let Some(record) = record {
+        prepare::adopt(Arc::clone(node), Arc::clone(&record.assignment));
+    }
+    crate::executor::local::live_changes::recover_pause(node, task, &container);
+    containers.log_forwarding.mark_running(task);
+    node.task_tracker.spawn(watch_exit(Arc::clone(containers), task, container));
 }
 
 fn adopt_docker_socket(containers: &Containers, task: TaskId, container: &Container) -> Option<DropGuard> {

@@ -47,7 +47,13 @@ pub fn receive_copy(storage: Arc<Storage>, key: MoveKey, from: NodeId) {
 
 fn with_copy_destination<T>(directory: &Path, key: &MoveKey, act: impl FnOnce(Destination<'_>) -> T) -> T {
     let id = key.id.to_string();
-    act(Destination { directory, name: &key.volume, id: &id, keep_free_bytes: RESERVED_FREE_BYTES })
+    act(Destination {
+        directory,
+        name: &key.volume,
+        id: &id,
+        keep_free_bytes: RESERVED_FREE_BYTES,
+        free_up_space: Some(swarm_image::eviction::free_up_space),
+    })
 }
 
 fn copy_state_event(key: &MoveKey, snapshot: Option<SnapshotId>) -> Event {

@@ -25,13 +25,6 @@ impl Admission<'_> {
         if store.stack(stack).is_some_and(|it| it.preview.is_some()) {
             return Err(ApiError::FailedPrecondition(format!("stack {stack} is a preview; remove it first")));
         }
-        if !has_trash && !request.force && !request.volumes.is_empty() {
-            return Err(ApiError::FailedPrecondition(
-                "the trash is turned off, so a failed move could not restore the volumes; first run swarmctl \
-                 cluster update --trash-retention 24h, or add --force"
-                    .to_owned(),
-            ));
-        }
         let mut trial = DeploymentBuilder::new(self, stack.to_owned());
         if store.stack(stack).is_some() {
             trial.admit(RemoveStack { name: stack.to_owned(), remove_volumes: None })?;

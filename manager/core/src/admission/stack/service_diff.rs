@@ -21,7 +21,12 @@ pub(super) fn describe_update(current: &Service, new: &ServiceSpec, store: &Stor
         fields.push(FieldChange::new("update", "paused", "goes on"));
     }
     let change = StackChange::new(ChangeAction::Update, ObjectKind::Service, new.name.clone());
-    StackChange { fields, tasks: affected_task_count(current, new, store), ..change }
+    let awaits_run = new.schedule.is_some() && !store.tasks_of_service(current.id).any(|it| it.is_live());
+    StackChange {
+        fields,
+        tasks: if awaits_run { 0 } else { affected_task_count(current, new, store) },
+        ..change
+    }
 }
 
 /// Counts the tasks that the update starts, replaces or stops.

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use swarm_model::{
-    Dependency, DependencyCondition, DesiredState, Lifecycle, NodeState, Service, ServiceId, SystemFields,
-    Task, TaskState, UpdateState,
+    Dependency, DependencyCondition, DesiredState, Lifecycle, NodeState, Service, ServiceId, StackRevision,
+    SystemFields, Task, TaskState, UpdateState,
 };
 
 use super::PlanDraft;
@@ -287,10 +287,10 @@ pub(super) fn dependency_forcing_restart<'s>(service: &'s Service, store: &Store
 /// A job keeps its newer definition in a stack's rollback, with dependencies that the restored revision lacks.
 fn was_removed_by_rollback(service: &Service, dependency: &str, store: &Store) -> bool {
     stack_of(&service.spec.labels).and_then(|name| store.stack(name)).is_some_and(|stack| {
-        stack
-            .current_revision()
-            .is_some_and(|it| it.rollback_to.is_some() && !it.services.contains_key(dependency))
-            && stack.revisions.values().any(|it| it.services.contains_key(dependency))
+        let has_dependency = |it: &StackRevision| it.services.contains_key(dependency);
+        let mut since_removal = stack.revisions.values().rev().take_while(|it| !has_dependency(it));
+        since_removal.any(|it| it.rollback_to.is_some())
+            && stack.revisions.values().any(|it| has_dependency(it))
     })
 }
 

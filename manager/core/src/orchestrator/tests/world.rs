@@ -84,6 +84,7 @@ impl World {
             replica_addresses: BTreeMap::new(),
             kind: None,
             replaced_spec: None,
+            overwritten_job_spec: None,
             is_unwritten: false,
             sleep_state: None,
             suspension: None,

@@ -88,6 +88,11 @@ impl Store {
         }
         let overwrites_revision = update.revision == before.revision && self.state_format() >= 14;
         changed.replaced_spec = overwrites_revision.then(|| before.spec.clone());
+        if !(overwrites_revision && update.spec.mode.is_job() && self.state_format() >= 16) {
+            changed.overwritten_job_spec = None;
+        } else if before.spec.differs_for_rollback(&update.spec) {
+            changed.overwritten_job_spec = Some(before.spec.clone());
+        }
         changed.spec = update.spec.clone();
         changed.revision = update.revision;
         changed.revisions.insert(update.revision, update.spec);

@@ -261,6 +261,7 @@ mod tests {
             replica_addresses: [].into(),
             kind: None,
             replaced_spec: None,
+            overwritten_job_spec: None,
             is_unwritten: false,
             sleep_state: None,
             suspension: None,
