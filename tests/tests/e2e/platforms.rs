@@ -19,6 +19,9 @@ fn mixed_cluster() -> Cluster {
     cluster.kill_and_restart(2);
     cluster.join(2, &cluster.join_token("worker"));
     cluster.wait_node(2, "Ready");
+    // The node's description is committed after its session has opened.
+    let architecture = "node inspect --format {{.Description.Platform.Architecture}} node-2";
+    cluster.wait_output(1, architecture, |it| it.code == 0 && !it.stdout.trim().is_empty());
     cluster
 }
 
