@@ -12,6 +12,7 @@ pub(crate) mod snapshot;
 mod sparse;
 mod stored_copy;
 pub(crate) mod trash;
+mod trash_holds;
 mod xattrs;
 
 pub use disk_identity::VolumeStore;

@@ -136,6 +136,7 @@ impl FakeNode {
             | Operation::ServeRoutes(_)
             | Operation::PublishDownBackends(_)
             | Operation::PullImages(_)
+            | Operation::HoldTrash(_)
             | Operation::ResetConnections(_)
             | Operation::CollectGarbage { .. } => {}
         }

@@ -286,6 +286,7 @@ impl Executor for LocalExecutor {
             Operation::DropCopy(key) => warm_copies::drop_copy(storage, key),
             Operation::FinishSending(key) => moves::finish(&storage, &key),
             Operation::CancelMove(key) => moves::cancel(&storage, &key),
+            Operation::HoldTrash(ids) => storage.volumes().trash().holds.set_ids(ids),
             Operation::DeleteVolume { volume, epoch, trash } => {
                 storage::delete_volume(storage, volume, epoch, trash.map(|it| *it))
             }

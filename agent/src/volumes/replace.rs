@@ -105,7 +105,7 @@ impl VolumeStore {
         };
         let metadata = trash_metadata(request, recovered.as_ref());
         if matches!(content, Content::Nothing)
-            && (metadata.is_none() || !has_spare_space(target.container())?)
+            && !self.trash().keeps(metadata.as_ref(), target.container())?
         {
             self.record_delivery(request, None);
             return self.purge(request.volume, &target).map(|()| OldData::Deleted);

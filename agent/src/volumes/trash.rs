@@ -18,6 +18,7 @@ use swarm_volume::TRASH_PREFIX;
 
 use super::create_volumes_directory;
 use super::directory::{Directory, rename};
+use super::trash_holds::TrashHolds;
 
 const TRASH_DIRECTORY: &str = ".trash";
 /// The names in a slot of the incoming data and of the data that it replaces.
@@ -27,8 +28,6 @@ pub(super) const OLD: &str = "old";
 const FREE_SPACE_DIVISOR: u64 = 5;
 /// How long a task waits for the renames of an operation on its volume.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long an entry is safe from expiry and lack of space after an undo has chosen it.
-const HOLD_TIME: Duration = Duration::from_secs(3600);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -119,8 +118,7 @@ pub(crate) struct Trash {
     /// The parsed records, by file name. The lock also keeps a scan from missing a record that is being renamed.
     cache: Mutex<BTreeMap<PathBuf, Entry>>,
     claimed_keys: Mutex<BTreeSet<String>>,
-    /// The entries that an undo is about to recover, each with the start of that undo.
-    held_keys: Mutex<BTreeMap<String, Instant>>,
+    pub holds: TrashHolds,
 }
 
 impl Trash {
@@ -129,7 +127,7 @@ impl Trash {
             directory: volumes.join(TRASH_DIRECTORY),
             cache: Mutex::default(),
             claimed_keys: Mutex::default(),
-            held_keys: Mutex::default(),
+            holds: TrashHolds::new(volumes.join(TRASH_DIRECTORY)),
         }
     }
 
@@ -171,14 +169,20 @@ impl Trash {
     /// Protects an entry while an undo stops services and moves volumes, which may fill the disk.
     pub fn hold(&self, key: &str, access: &TrashAccess) -> io::Result<()> {
         let _claim = self.take(key, access)?;
-        let mut held = self.held_keys.lock();
-        held.retain(|_, since| since.elapsed() < HOLD_TIME);
-        held.insert(key.to_owned(), Instant::now());
+        self.holds.hold_key(key);
         Ok(())
     }
 
-    pub(super) fn is_held(&self, key: &str) -> bool {
-        self.held_keys.lock().get(key).is_some_and(|since| since.elapsed() < HOLD_TIME)
+    pub(super) fn is_held(&self, entry: &Entry) -> bool {
+        self.holds.has_key(&entry.key) || self.holds.has_removal(entry.record.metadata.as_ref())
+    }
+
+    /// Whether data that is removed on these terms stays on the disk of `path`.
+    pub(super) fn keeps(&self, metadata: Option<&TrashMetadata>, path: &Path) -> io::Result<bool> {
+        if self.holds.has_removal(metadata) {
+            return self.holds.store_ids().map(|()| true);
+        }
+        Ok(metadata.is_some() && has_spare_space(path)?)
     }
 
     /// Returns the slots that are inside a mount point, by each path under which a container may mount them.

@@ -58,12 +58,10 @@ impl Adoptions for Operations {
         &self,
         request: Request<v1::ReplaceForAdoptionRequest>,
     ) -> Reply<v1::ListAdoptionsResponse> {
-        let (by, v1::ReplaceForAdoptionRequest { name, volumes, restores_stack, force, undo }) =
-            split_principal(request)?;
+        let (by, v1::ReplaceForAdoptionRequest { name, volumes, force, undo }) = split_principal(request)?;
         let undo_id = super::volumes::undo_options(undo)?.id;
         let (request, volumes) = (rand::random(), volumes.into_iter().collect());
-        let step =
-            AdoptionStep::Replace(ReplacementRequest { request, volumes, undo_id, restores_stack, force });
+        let step = AdoptionStep::Replace(ReplacementRequest { request, volumes, undo_id, force });
         self.command(by, ChangeAdoption { stack: name, step }).await?;
         list_adoptions(self).await
     }

@@ -38,7 +38,7 @@ pub struct ReplacedObjects {
     pub removed_at: Timestamp,
     pub trash_id: String,
     pub volumes: Vec<Volume>,
-    /// The stack as it ran. `None` if there was none, or if Docker serves instead.
+    /// The stack as it ran. `None` if there was none.
     pub stack: Option<Arc<StackRevision>>,
 }
 
@@ -125,7 +125,7 @@ pub struct AdoptedService {
 /// A phase is recorded before its work starts, and all work can be repeated. Tokens depend on the order of the variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AdoptionPhase {
-    /// Docker serves.
+    /// Docker's containers are unchanged.
     Copying,
     /// Docker's containers stop, and the remaining changes are copied.
     StoppingDocker,
@@ -193,12 +193,12 @@ impl AdoptionPhase {
 
     pub fn description(self) -> &'static str {
         match self {
-            Self::Copying => "copying the data while Docker serves",
+            Self::Copying => "copying the data before the switch",
             Self::StoppingDocker => "stopping Docker's containers, and copying the rest",
             Self::Deploying => "deploying the stack",
             Self::AwaitingTasks => "waiting for the services to become ready",
             Self::Adopted => "the project runs in the cluster",
-            Self::CopyingBack => "preparing the way back while the cluster serves",
+            Self::CopyingBack => "preparing the way back",
             Self::StoppingTasks => "stopping the services",
             Self::ResumingTasks => "starting the services again",
             Self::StartingDocker => "starting Docker's containers",

@@ -173,6 +173,8 @@ pub struct VolumeOrders {
     pub deletions: BTreeMap<String, u64>,
     /// The deletions whose data goes to the trash.
     pub trash: BTreeMap<String, crate::TrashMetadata>,
+    /// The IDs of the removals that an unfinished adoption may reverse. Their data stays even on a full disk.
+    pub held_trash: BTreeSet<String>,
     /// The images of the services that would fail over to this node.
     pub standby_images: Vec<crate::ImageRef>,
     /// The images of the jobs and the idle services that have run on this node.

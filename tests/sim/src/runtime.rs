@@ -266,6 +266,7 @@ impl FakeRuntime {
             | Operation::RefreshCopy { .. }
             | Operation::FailOver(_)
             | Operation::PullImages(_)
+            | Operation::HoldTrash(_)
             | Operation::ResetConnections(_)
             | Operation::DropCopy(_)
             | Operation::FinishSending(_)

@@ -34,7 +34,11 @@ struct Server {
 impl Server {
     /// Docker runs on the last node.
     fn start(nodes: u16) -> Self {
-        let cluster = Cluster::with(Options { nodes, has_docker: true, ..Options::default() });
+        Self::with(Options { nodes, ..Options::default() })
+    }
+
+    fn with(options: Options) -> Self {
+        let (nodes, cluster) = (options.nodes, Cluster::with(Options { has_docker: true, ..options }));
         let docker = DockerEngine::beside(&cluster, nodes).expect("dockerd starts");
         docker.load(&busybox_image("busybox:1").write(cluster.directory())).expect("the image loads");
         cluster.run_on(1, &format!("cd '{}'; mkdir shop laptop", cluster.path("")));
@@ -165,7 +169,8 @@ fn a_failed_adoption_returns_with_the_writes_that_its_tasks_have_accepted() {
 
 const REPLACED: &str = "{name: shop, volumes: {data: , empty: }, secrets: {key: {file: ./key}}, services: {db: {image: 'busybox:1',
     init: true, volumes: ['data:/data', 'empty:/empty', './dir:/dir'], secrets: [key],
-    healthcheck: {test: '! grep broken /data/row', interval: 200ms, retries: 1}}}}";
+    healthcheck: {test: '! grep broken /data/row', interval: 200ms, retries: 1}},
+    idle: {image: 'busybox:1', init: true, depends_on: {db: {condition: service_healthy}}}}}";
 
 impl Server {
     /// Docker's project is stopped, with this row. The cluster serves other data, and the files of the laptop.
@@ -211,7 +216,12 @@ impl Server {
 
 #[test]
 fn a_failed_replacement_brings_back_the_stack_that_served() {
-    let server = Server::start(1).with_stack_to_replace("broken");
+    let options = Options { nodes: 1, small_disks: 1, disk_bytes: Some(4 << 30), ..Options::default() };
+    let server = Server::with(options).with_stack_to_replace("broken");
+    // Neither a short retention, nor a short disk, nor a stray container in Docker prevents it.
+    server.cluster.ctl_ok("cluster update --trash-retention 1s");
+    server.cluster.leave_free(1, 600);
+    server.compose("up --detach --no-deps idle");
     let failed = server.ctl("shop", "adopt --replace --timeout 3s");
     assert!(
         failed.stderr.contains("was not adopted") && !failed.stderr.contains("MAY BE DOWN"),

@@ -13,14 +13,6 @@ fn build(cluster: &Cluster, name: &str, script: &str) {
     cluster.ctl_ok(&format!("image build -q -t {name} '{}'", cluster.path("app")));
 }
 
-fn leave_free(cluster: &Cluster, node: u16, mib: u32) {
-    let size = format!("$(($(stat -fc '%a * %S' .) - ({mib} << 20)))");
-    cluster.run_on(
-        node,
-        &format!("cd '{}'; sync -f .; fallocate -l {size} filler", cluster.data(node).display()),
-    );
-}
-
 #[test]
 fn a_lack_of_inodes_evicts_caches_but_not_the_images_of_idle_services() {
     let cluster = small_cluster();
@@ -53,7 +45,7 @@ fn a_lack_of_inodes_evicts_caches_but_not_the_images_of_idle_services() {
 fn a_leader_evicts_caches_before_it_rejects_a_change() {
     let cluster = small_cluster();
     build(&cluster, "app", "head -c 60000000 /dev/zero >/blob");
-    leave_free(&cluster, 1, 50);
+    cluster.leave_free(1, 50);
     cluster.ctl_ok("service create --name web --replicas 0 busybox:1");
 }
 
@@ -65,7 +57,7 @@ fn an_incoming_volume_evicts_the_build_cache() {
     cluster.ctl_ok("service create --name db --constraint node.role==manager --stop-signal KILL --mount source=db,target=/data busybox:1 sleep 1d");
     cluster.ctl_ok("exec db sh -c 'echo row >/data/row'");
     cluster.ctl_ok("service rm db");
-    leave_free(&cluster, 2, 1_015);
+    cluster.leave_free(2, 1_015);
     cluster.wait_text(1, "volume move db node-2", 0, "");
 }
 

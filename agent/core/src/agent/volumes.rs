@@ -39,6 +39,7 @@ pub(super) struct VolumeOperations {
     to_delete: BTreeMap<String, u64>,
     /// The volumes of `to_delete` whose data goes to the trash.
     trash: BTreeMap<String, TrashMetadata>,
+    held_trash: Option<BTreeSet<String>>,
     pub standby_images: Vec<swarm_model::ImageRef>,
     pub idle_images: Vec<swarm_model::ImageRef>,
     deleting: BTreeMap<String, u64>,
@@ -137,13 +138,17 @@ impl AgentCore {
         orders: VolumeOrders,
         effects: &mut Vec<Effect>,
     ) {
-        let VolumeOrders { version, moves, deletions, trash, standby_images, idle_images } = orders;
+        let VolumeOrders { version, moves, deletions, trash, held_trash, standby_images, idle_images } =
+            orders;
         let verdict = self.volumes.table.record_update(self.node.epoch, None, version);
         if self.accept_update(now, session, verdict, version.epoch, effects) {
             self.node.epoch = version.epoch;
             self.volumes.orders = moves;
             self.volumes.to_delete = deletions;
             self.volumes.trash = trash;
+            if self.volumes.held_trash.replace(held_trash.clone()).as_ref() != Some(&held_trash) {
+                self.operations.push(Operation::HoldTrash(held_trash));
+            }
             if standby_images.iter().any(|it| !self.volumes.standby_images.contains(it)) {
                 self.operations.push(Operation::PullImages(standby_images.clone()));
             }

@@ -165,6 +165,8 @@ pub enum Operation {
     FinishSending(MoveKey),
     /// Cancel the move and delete its partial data on the receiver.
     CancelMove(MoveKey),
+    /// Keep the trash entries with these IDs, and release the others. Must take effect before the next operation.
+    HoldTrash(BTreeSet<String>),
     /// Delete a volume's data. The executor must free the name at once, because the next operation may reuse it.
     DeleteVolume {
         volume: String,

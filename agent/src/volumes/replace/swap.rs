@@ -7,7 +7,7 @@ use swarm_model::TrashCause;
 use super::{OldData, mirror};
 use crate::volumes::VolumeStore;
 use crate::volumes::directory::Directory;
-use crate::volumes::trash::{Claim, DataLayout, DataLocation, NEW, OLD, Phase, TrashRecord, has_spare_space};
+use crate::volumes::trash::{Claim, DataLayout, DataLocation, NEW, OLD, Phase, Trash, TrashRecord};
 
 impl VolumeStore {
     /// Takes an operation from [`Phase::Clearing`] or [`Phase::Filling`] to [`Phase::Kept`] or [`Phase::Deleting`].
@@ -39,7 +39,7 @@ impl VolumeStore {
         if let Some(path) = &record.target.host_path {
             self.mark_all_as_output(&record.volume, path)?;
         }
-        let old_data = dispose(&record, &slot).map_err(failed)?;
+        let old_data = dispose(self.trash(), &record, &slot).map_err(failed)?;
         claim.advance(if old_data == OldData::InTrash { Phase::Kept } else { Phase::Deleting })?;
         Ok(old_data)
     }
@@ -77,7 +77,7 @@ fn fill(target: &DataLocation, slot: &Directory, part: &str) -> io::Result<()> {
     parent.sync()
 }
 
-fn dispose(record: &TrashRecord, slot: &Directory) -> io::Result<OldData> {
+fn dispose(trash: &Trash, record: &TrashRecord, slot: &Directory) -> io::Result<OldData> {
     let is_empty = slot.child(OLD).and_then(|old| Ok(old.data_names()?.next().is_none())).unwrap_or(false);
     // An empty volume is worth keeping only to bring back its settings, or to reverse an undo.
     if !slot.has(OLD)? || is_empty && !matches!(record.cause, TrashCause::Removal | TrashCause::Undo) {
@@ -93,7 +93,7 @@ fn dispose(record: &TrashRecord, slot: &Directory) -> io::Result<OldData> {
         }
         return parent.sync().map(|()| OldData::NotRemoved);
     }
-    Ok(if record.metadata.is_some() && has_spare_space(&slot.join("."))? {
+    Ok(if trash.keeps(record.metadata.as_ref(), &slot.join("."))? {
         OldData::InTrash
     } else {
         OldData::Deleted

@@ -25,6 +25,8 @@ pub(crate) enum Disks {
 impl VolumeStore {
     /// Returns the errors, each with its volume.
     pub(crate) fn sweep(&self, disks: Disks, now: SystemTime) -> Vec<(String, String)> {
+        // A removal does not begin before its hold is stored, so a failure here only delays a release.
+        let _ = self.trash().holds.store_ids();
         let mut entries = self.trash().scan();
         let excess = find_excess(&entries);
         entries.retain(|entry| self.trash().is_in_store(entry) == (disks == Disks::Store));
@@ -56,7 +58,7 @@ impl VolumeStore {
         if entry.phase.is_swapping() {
             return self.trash().claim(entry).map_or(Ok(()), |mut claim| self.swap(&mut claim).map(drop));
         }
-        if entry.phase == Phase::Kept && self.trash().is_held(&entry.key) {
+        if entry.phase == Phase::Kept && self.trash().is_held(&entry) {
             return Ok(());
         }
         let slot = self.trash().slot_path(&entry);

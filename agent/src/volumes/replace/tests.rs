@@ -254,6 +254,21 @@ fn an_undo_that_fills_the_disk_loses_neither_version() {
 }
 
 #[test]
+fn a_held_removal_outlasts_a_full_disk_its_expiry_and_a_restart_until_it_is_released() {
+    let mut node = Node::new(Place::Store);
+    node.rules.trash.as_mut().unwrap().terms.id = "a1".to_owned();
+    write(&node.data.join("large"), &"x".repeat(DISK_BYTES / 10 * 9));
+    let store = node.store();
+    store.trash().holds.set_ids(["a1".to_owned()].into());
+    store.remove("db", node.rules.trash.clone()).unwrap();
+    node.sweep(DAY * 2);
+    assert_eq!(node.keys().len(), 1);
+    store.trash().holds.set_ids([].into());
+    store.sweep(Disks::Store, SystemTime::now());
+    assert_eq!(fs::read_dir(store.directory().join(".trash")).unwrap().count(), 0);
+}
+
+#[test]
 fn a_removal_cancels_an_import_and_takes_only_the_link_to_a_directory() {
     let node = Node::new(Place::Directory);
     let (store, before) = (node.store(), files(&node.data));

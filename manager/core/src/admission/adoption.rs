@@ -51,7 +51,6 @@ pub struct ReplacementRequest {
     pub request: u64,
     pub volumes: BTreeSet<String>,
     pub undo_id: Option<String>,
-    pub restores_stack: bool,
     /// Accepts that the trash is turned off.
     pub force: bool,
 }

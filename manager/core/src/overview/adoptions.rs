@@ -52,7 +52,13 @@ pub(super) fn obstacles<'a>(view: &'a LeaderView<'_>) -> impl Iterator<Item = Pr
     });
     let replaced = replaced.map(|(name, it)| {
         let cause = format!("adopt --replace has removed it; now {}", it.phase.description());
-        Problem::new(format!("adoption {name}"), subject(ObjectKind::Stack, name), "is down", it.since, cause)
+        Problem::new(
+            format!("adoption {name}"),
+            subject(ObjectKind::Stack, name),
+            "is down in the cluster",
+            it.since,
+            cause,
+        )
     });
     stuck.chain(replaced).chain(second_instances(view).into_iter().filter(|it| !it.is_warning))
 }
@@ -86,7 +92,11 @@ pub(super) fn notices(view: &LeaderView<'_>, now: Timestamp) -> Vec<Problem> {
             && !store.is_limited()
     });
     let failed = failed.map(|(name, it)| {
-        let cause = format!("{}; {}", it.failure, it.phase.description());
+        let is_restored = it.phase == AdoptionPhase::Returned
+            && store.stack(name).is_some_and(|it| it.current_revision().is_some());
+        let place =
+            if is_restored { "the cluster has its own stack of that name" } else { it.phase.description() };
+        let cause = format!("{}; {place}", it.failure);
         Problem::new(
             format!("adoption {name}"),
             subject(ObjectKind::Stack, name),

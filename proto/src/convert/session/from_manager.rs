@@ -28,7 +28,9 @@ messages! {
         allowed_stacks,
     }
     ShutdownResponse as DepartureAnswer { is_recorded as noted, blocking_tasks as waits_for, data_slots as data }
-    VolumeOrders { version, moves: volume_map, deletions as delete: volume_map, trash, standby_images, idle_images }
+    VolumeOrders {
+        version, moves: volume_map, deletions as delete: volume_map, trash, held_trash, standby_images, idle_images,
+    }
     LostTask { addresses, age }
     LostAddress { network: named("network number"), address: named("address") }
     TaskStreamCall { stream_id, task as task_id, manager, is_read_only as looks, source, rules }

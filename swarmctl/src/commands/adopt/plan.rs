@@ -70,6 +70,12 @@ impl Plan {
                     .insert(format!("{object} already exists in the cluster; to remove it, add --replace")),
             };
         }
+        if args.replace && !plan.replaced_volumes.is_empty() {
+            plan.differences.insert(
+                "after the move, the trash keeps the removed data only while a fifth of its disk is free"
+                    .to_owned(),
+            );
+        }
         if plan.switch.engines.is_empty() && plan.obstacles.is_empty() {
             plan.obstacles.insert(not_found(&source.docker).to_one_line());
         }

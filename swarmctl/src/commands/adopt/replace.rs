@@ -27,7 +27,6 @@ pub async fn run<T>(
     let request = v1::ReplaceForAdoptionRequest {
         name: name.clone(),
         volumes: plan.replaced_volumes.iter().cloned().collect(),
-        restores_stack: !source.docker.containers().any(|it| it.is_running()),
         force: args.force,
         undo: undo_options(false),
     };

@@ -48,6 +48,7 @@ impl World {
             | Operation::SendVolume { .. }
             | Operation::HoldCopy { .. }
             | Operation::PullImages(_)
+            | Operation::HoldTrash(_)
             | Operation::ResetConnections(_)
             | Operation::RefreshCopy { .. }
             | Operation::FailOver(_)

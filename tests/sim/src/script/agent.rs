@@ -50,6 +50,7 @@ pub struct Agent {
     pub busy_backends: BTreeSet<Ipv4Addr>,
     /// The volumes on the node's disk. `reported_volumes` holds the set that was last sent to the manager.
     pub volumes: BTreeSet<String>,
+    pub held_trash: BTreeSet<String>,
     reported_volumes: Option<BTreeSet<String>>,
     heartbeat: Duration,
     next_beat: Timestamp,
@@ -106,6 +107,7 @@ impl Agent {
             proxy_options: swarm_model::ProxyOptions::default(),
             busy_backends: BTreeSet::new(),
             volumes: BTreeSet::new(),
+            held_trash: BTreeSet::new(),
             reported_volumes: None,
             heartbeat: Duration::from_secs(1),
             next_beat: Timestamp::ZERO,
@@ -253,6 +255,7 @@ impl Agent {
     }
 
     fn apply_volume_orders(&mut self, orders: VolumeOrders) -> Vec<AgentMessage> {
+        self.held_trash = orders.held_trash;
         self.volumes.retain(|name| !orders.deletions.contains_key(name));
         let creates_volume =
             |order: &MoveOrder| matches!(order, MoveOrder::Receive { .. } | MoveOrder::Failover);

@@ -88,12 +88,7 @@ fn whichever_phases_fail_one_side_ends_up_serving_with_all_writes() {
 
 fn replace(request: u64) -> ChangeAdoption {
     let volumes = ["data".to_owned()].into();
-    change(AdoptionStep::Replace(ReplacementRequest {
-        request,
-        volumes,
-        restores_stack: true,
-        ..ReplacementRequest::default()
-    }))
+    change(AdoptionStep::Replace(ReplacementRequest { request, volumes, ..ReplacementRequest::default() }))
 }
 
 /// Runs a database whose replica count and secret differ from those of the returned deployment.
@@ -130,6 +125,7 @@ fn run_replacement(
     world.change_leader();
     await_removal(world);
     world.run_until("the volume is gone", |it| it.query(GetVolume("data".to_owned())).is_err());
+    assert!(world.agents.iter().all(|it| it.held_trash.len() == 1));
     let other = DeployStack { client: Default::default(), ..deployment.clone() };
     assert!(world.command(other).expect_err("it is rejected").to_string().contains("is moving"));
     if failing != Replacing {
@@ -181,6 +177,8 @@ fn whichever_phase_fails_a_replaced_stack_returns_as_it_ran() {
         let (mut world, deployment) = stack_to_replace();
         let is_adopted = run_replacement(&mut world, &deployment, 1 << 16, failing);
         assert_eq!(is_adopted, failing == Adopted, "{failing:?}");
+        world.change_leader();
+        world.run_until("the trash is released", |it| it.agents.iter().all(|it| it.held_trash.is_empty()));
         world.wait_running("db", 1);
         world.wait_running("web", if is_adopted { 1 } else { 2 });
         world.run_for(Duration::from_secs(30));

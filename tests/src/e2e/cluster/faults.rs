@@ -159,6 +159,14 @@ impl Cluster {
         self.disk(number).fill().expect("a full disk");
     }
 
+    pub fn leave_free(&self, number: u16, mib: u32) {
+        let size = format!("$(($(stat -fc '%a * %S' .) - ({mib} << 20)))");
+        self.run_on(
+            number,
+            &format!("cd '{}'; sync -f .; fallocate -l {size} filler", self.data(number).display()),
+        );
+    }
+
     pub fn free_disk(&self, number: u16) {
         self.disk(number).free().expect("a disk with space");
     }

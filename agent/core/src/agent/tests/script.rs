@@ -153,6 +153,7 @@ impl ScenarioRunner {
             }
             // This operation follows nearly every exit, so it is hidden. The end-to-end tests check the report.
             Effect::Execute(Operation::PublishDownBackends(_)) => Vec::new(),
+            Effect::Execute(Operation::HoldTrash(ids)) if ids.is_empty() => Vec::new(),
             Effect::Execute(operation) => vec![show_operation(&operation)],
             Effect::Connect { session, manager } => {
                 self.session = session;

@@ -51,7 +51,7 @@ impl Admission<'_> {
                 ..volume.clone()
             }));
         }
-        let stack = self.running_revision(stack).filter(|_| request.restores_stack).map(Arc::new);
+        let stack = self.running_revision(stack).map(Arc::new);
         Ok((removals, ReplacedObjects { by, removed_at: self.now, trash_id, volumes, stack }))
     }
 

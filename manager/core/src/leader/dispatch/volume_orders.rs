@@ -33,6 +33,14 @@ pub(super) fn send_volume_orders(observed: &mut ObservedState, cx: &mut Context<
     for (node, images) in &volumes.idle_images {
         wanted.entry(*node).or_default().idle_images.clone_from(images);
     }
+    // Finished adoptions count too, because a node may have missed the release in an earlier session.
+    let has_adoptions = store.adoptions().next().is_some();
+    let held = BTreeSet::from_iter(
+        store.adoptions().filter_map(|it| Some(it.1.replaced.as_ref()?.trash_id.clone())),
+    );
+    for node in store.nodes().take_while(|_| has_adoptions) {
+        wanted.entry(node.id).or_default().held_trash.clone_from(&held);
+    }
     volumes.copies_ordered_at = now;
     volumes.busy_volumes.retain(|name| store.volume(name).is_some_and(|volume| is_busy(volume)));
     volumes.with_warm_copies.retain(|name| store.volume(name).is_some_and(|volume| uses_warm_copies(volume)));
@@ -42,8 +50,9 @@ pub(super) fn send_volume_orders(observed: &mut ObservedState, cx: &mut Context<
         let orders = wanted.remove(&node).unwrap_or_default();
         let sent = volumes.sent_orders.get(&node);
         if sent.is_some_and(|sent| {
-            (&sent.moves, &sent.deletions, &sent.standby_images, &sent.idle_images)
-                == (&orders.moves, &orders.deletions, &orders.standby_images, &orders.idle_images)
+            (&sent.moves, &sent.deletions, &sent.held_trash)
+                == (&orders.moves, &orders.deletions, &orders.held_trash)
+                && (&sent.standby_images, &sent.idle_images) == (&orders.standby_images, &orders.idle_images)
         }) {
             continue;
         }
@@ -56,7 +65,9 @@ pub(super) fn send_volume_orders(observed: &mut ObservedState, cx: &mut Context<
     }
     let moves = &volumes.move_states;
     volumes.sent_orders.retain(|node, sent| {
-        !sent.moves.is_empty()
+        has_adoptions
+            || !sent.held_trash.is_empty()
+            || !sent.moves.is_empty()
             || !sent.idle_images.is_empty()
             || !sent.deletions.is_empty()
             || moves.contains_key(node)
