@@ -216,11 +216,11 @@ impl Server {
 
 #[test]
 fn a_failed_replacement_brings_back_the_stack_that_served() {
-    let options = Options { nodes: 1, small_disks: 1, disk_bytes: Some(4 << 30), ..Options::default() };
+    let options = Options { nodes: 1, small_disks: 1, disk_bytes: Some(10 << 30), ..Options::default() };
     let server = Server::with(options).with_stack_to_replace("broken");
     // Neither a short retention, nor a short disk, nor a stray container in Docker prevents it.
     server.cluster.ctl_ok("cluster update --trash-retention 1s");
-    server.cluster.leave_free(1, 600);
+    server.cluster.leave_free(1, 1_500);
     server.compose("up --detach --no-deps idle");
     let failed = server.ctl("shop", "adopt --replace --timeout 3s");
     assert!(
