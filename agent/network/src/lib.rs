@@ -26,6 +26,7 @@ mod nft;
 mod node;
 mod overlay;
 mod reset;
+mod reused_ports;
 mod shared_tables;
 mod sys;
 mod sysctl;

@@ -138,6 +138,7 @@ impl Payload {
     /// The last four bytes of the address, in which the cluster's IPv6 addresses embed an IPv4 address.
     pub const IPV6_SOURCE_SUFFIX: Self = Self::new(1, 20, 4);
     pub const IPV6_DESTINATION_SUFFIX: Self = Self::new(1, 36, 4);
+    pub const SOURCE_PORT: Self = Self::new(2, 0, 2);
     pub const DESTINATION_PORT: Self = Self::new(2, 2, 2);
     pub const TCP_FLAGS: Self = Self::new(2, 13, 1);
 

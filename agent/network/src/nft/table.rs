@@ -84,6 +84,8 @@ pub enum SetValue {
     Dynamic,
     /// A set without values, whose elements the kernel removes after this time.
     Expiring(std::time::Duration),
+    /// Both dynamic and expiring.
+    Recent(std::time::Duration),
 }
 
 /// A field of a set's key or a map's value.

@@ -115,6 +115,7 @@ impl Transaction {
             SetValue::None => 0,
             SetValue::Dynamic => FLAG_CHANGED_BY_PACKETS,
             SetValue::Expiring(_) => FLAG_TIMEOUT,
+            SetValue::Recent(_) => FLAG_CHANGED_BY_PACKETS | FLAG_TIMEOUT,
             SetValue::Fields(_) | SetValue::Verdict => FLAG_MAP,
         };
         self.last_set_id += 1;
@@ -128,7 +129,7 @@ impl Transaction {
             a.be32(5, encoded_length(set.key));
             match set.value {
                 SetValue::None | SetValue::Dynamic => {}
-                SetValue::Expiring(timeout) => {
+                SetValue::Expiring(timeout) | SetValue::Recent(timeout) => {
                     a.bytes(11, &(timeout.as_secs() * 1_000).to_be_bytes());
                 }
                 SetValue::Fields(fields) => {
@@ -259,7 +260,11 @@ fn encode_byte_orders(set: &Set) -> Vec<u8> {
     let mut orders = vec![(0, order(set.key))];
     match set.value {
         SetValue::Fields(fields) => orders.push((1, order(fields))),
-        SetValue::None | SetValue::Dynamic | SetValue::Verdict | SetValue::Expiring(_) => {}
+        SetValue::None
+        | SetValue::Dynamic
+        | SetValue::Verdict
+        | SetValue::Expiring(_)
+        | SetValue::Recent(_) => {}
     }
     let mut data = Vec::new();
     for (kind, order) in orders {

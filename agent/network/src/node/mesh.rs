@@ -15,7 +15,7 @@ use crate::backend_slots;
 use crate::conntrack::{self, StaleFlows};
 use crate::netlink::{Batch, IpFamily, NetlinkError};
 use crate::nft::{Ownership, Table, Transaction, delete_expiring};
-use crate::{Mesh, MeshError};
+use crate::{Mesh, MeshError, reused_ports};
 
 /// The longest time that a healthy backend needs to accept a connection. Clients resend a SYN after a second.
 const BACKEND_REPLY_TIMEOUT: Duration = Duration::from_millis(200);
@@ -237,6 +237,18 @@ impl NetworkState {
                 .get_or_insert_with(|| (Instant::now() + BACKEND_REPLY_TIMEOUT, BTreeSet::new()));
             removed.extend(stale_flows.unreplied_backends);
         }
+    }
+
+    /// Returns the new connections that an old conntrack entry has sent to a former backend on another node.
+    pub(super) fn misdirected_flows(&mut self) -> Result<reused_ports::Flows, NetlinkError> {
+        let mut flows = reused_ports::recorded(&mut self.netfilter_socket, &self.inet_table)?;
+        let (plan, own) = (self.tunnel.parameters.address_plan, self.tunnel.parameters.node_index);
+        flows.retain(|(address, _)| {
+            plan.pool().contains(address)
+                && plan.index_of(*address) != own
+                && !self.tables.ports.values().flatten().any(|it| it.ip() == address)
+        });
+        Ok(flows)
     }
 
     pub(super) fn ip_families(&self) -> &'static [IpFamily] {

@@ -138,7 +138,9 @@ impl NetworkState {
         let mut wanted = SetChanges::from_contents(&self.tables).add;
         let tables = [&self.inet_table, &self.netdev_table];
         let sets = tables.into_iter().flat_map(|table| &table.sets);
-        for set in sets.filter(|set| !matches!(set.value, SetValue::Dynamic | SetValue::Expiring(_))) {
+        for set in sets.filter(|set| {
+            !matches!(set.value, SetValue::Dynamic | SetValue::Expiring(_) | SetValue::Recent(_))
+        }) {
             let wanted: BTreeSet<_> = wanted.remove(set.name).unwrap_or_default().into_iter().collect();
             let actual =
                 read::elements(&mut self.netfilter_socket, family_of_set(set.name), TABLE, set.name)?;

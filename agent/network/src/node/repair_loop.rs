@@ -20,12 +20,14 @@ use crate::netlink::route::SWARM_PROTOCOL;
 use crate::netlink::{Attribute, Monitor, Notification, Socket, Subsystem, rule};
 use crate::nft::TABLE;
 use crate::overlay::Overlays;
-use crate::{OpenError, conntrack};
+use crate::{OpenError, conntrack, reused_ports};
 
 /// The interval between full checks when the kernel reports no change.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(30);
 /// The interval between checks of the published ports that host programs occupy. A check takes about 0.1 ms.
 const LISTENER_SCAN_INTERVAL: Duration = Duration::from_secs(2);
+/// The interval between reads of [`reused_ports::SET`] in each namespace.
+const REUSED_PORT_INTERVAL: Duration = Duration::from_secs(2);
 /// The initial delay before a repair, because changes by other software often come in bursts.
 const MIN_REPAIR_DELAY: Duration = Duration::from_millis(20);
 /// This cap limits both the downtime and the log volume if other software keeps reverting repairs.
@@ -109,18 +111,25 @@ fn run_repair_loop(
     let mut delay = MIN_REPAIR_DELAY;
     let mut next_audit = Instant::now() + AUDIT_INTERVAL;
     let mut next_scan = Instant::now() + LISTENER_SCAN_INTERVAL;
+    let mut next_port_check = next_scan;
     loop {
         // Separate statements ensure that neither lock is held while waiting for the other lock or for the kernel.
         let ports_due = state.lock().flow_cleanup_due();
         let services_due = overlays.lock().flow_cleanup_due();
-        let due =
-            [ports_due, services_due].into_iter().flatten().fold(next_audit.min(next_scan), Instant::min);
+        let due = [ports_due, services_due]
+            .into_iter()
+            .flatten()
+            .fold(next_audit.min(next_scan).min(next_port_check), Instant::min);
         let changed = match sources.wait(due) {
             WakeReason::Closed => return,
             WakeReason::Changed => true,
             WakeReason::Deadline => false,
         };
         delete_unanswered_flows(state, overlays, &mut conntrack_socket);
+        if Instant::now() >= next_port_check {
+            delete_misdirected_flows(state, overlays, &mut conntrack_socket);
+            next_port_check = Instant::now() + REUSED_PORT_INTERVAL;
+        }
         if changed || Instant::now() >= next_scan {
             if let Err(error) = state.lock().rescan_host_programs() {
                 let error = &error as &dyn std::error::Error;
@@ -156,6 +165,19 @@ fn delete_unanswered_flows(state: &Mutex<NetworkState>, overlays: &Mutex<Overlay
         warn_stale_conntrack(&error);
     }
     let clients = overlays.lock().take_flow_cleanups();
+    clients.into_iter().for_each(|client| client.run());
+}
+
+fn delete_misdirected_flows(state: &Mutex<NetworkState>, overlays: &Mutex<Overlays>, socket: &mut Socket) {
+    let families = state.lock().ip_families();
+    let flows = state.lock().misdirected_flows();
+    let delete = |flows: reused_ports::Flows| {
+        if flows.is_empty() { Ok(0) } else { reused_ports::delete(socket, families, &flows) }
+    };
+    if let Err(error) = flows.and_then(delete) {
+        warn_stale_conntrack(&error);
+    }
+    let clients = overlays.lock().reused_port_cleanups();
     clients.into_iter().for_each(|client| client.run());
 }
 

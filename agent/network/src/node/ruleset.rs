@@ -21,6 +21,7 @@ use crate::nft::expression::SlotChoice;
 use crate::nft::rule_builder::{ConntrackState, RuleBuilder, rule};
 use crate::nft::table::HookPoint;
 use crate::nft::{Chain, Family, Field, Ownership, Set, SetValue, TABLE, Table};
+use crate::reused_ports;
 
 pub const TUNNEL_INTERFACE: &str = "sw-mesh";
 /// The name of the interface that carries VXLAN frames through the WireGuard tunnels.
@@ -252,6 +253,7 @@ fn inet_sets() -> Vec<Set> {
         set(HOST_ACCESS_SET, &[Ipv4], SetValue::None),
         set(CONNECTIONS_SET, &[Protocol, Port], SetValue::Dynamic),
         set(REFUSED_SET, &[Protocol, Port], SetValue::Dynamic),
+        reused_ports::SET,
     ]
 }
 
@@ -412,6 +414,7 @@ fn output_chain(parameters: &DataPathParams) -> Chain {
         // Block non-root users here too, because sockets bound to an interface bypass the routing rule that blocks
         // them.
         rule().udp_to(parameters.vxlan_port).sent_by_non_root().lacks_mark(TUNNELLED_MARK).drop(),
+        reused_ports::record(parameters.rule()),
         // Local users may reach tasks only through published ports.
         rule().ct_status_dnat().accept(),
         rule().oif_group(Equal, TASK_GROUP).ct_state(&[ConntrackState::New]).sent_by_non_root().reject(),
@@ -452,6 +455,7 @@ fn forward_chain(parameters: &DataPathParams) -> Chain {
     }
     rules.extend([
         rule().oif(Equal, TUNNEL_INTERFACE).tcp_syn().clamp_mss(),
+        reused_ports::record(parameters.rule().oif(Equal, TUNNEL_INTERFACE)),
         // Most packets are accepted by this rule.
         rule().ct_state(&[ConntrackState::Established, ConntrackState::Related]).accept(),
         new().destination_in(Equal, NODES_SET).set_dscp(TASK_DSCP),

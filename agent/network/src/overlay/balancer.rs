@@ -11,12 +11,12 @@ use super::balancer_rules::{
     SERVED_KEYS, SERVED_MAP, SERVICES_SET, UDP_SERVICES,
 };
 use crate::backend_slots;
-use crate::conntrack;
 use crate::ip_protocol::protocol_number;
 use crate::mesh::ConnectionCounters;
 use crate::netlink::{IpFamily, NetlinkError, Socket};
 use crate::nft::table::{ElementValue, concatenate, decode_address};
 use crate::nft::{Element, SetChanges, Table, Transaction, read};
+use crate::{conntrack, reused_ports};
 
 pub type ServiceBackends = BTreeMap<Ipv4Addr, BTreeSet<Ipv4Addr>>;
 
@@ -192,6 +192,13 @@ impl Balancer {
         if let Err(error) = conntrack::delete_untranslated(&mut self.netfilter_socket, families, addresses) {
             warn_stale_conntrack(&error);
         }
+    }
+
+    /// Returns the new connections that an old conntrack entry has sent to something other than a backend.
+    pub fn misdirected_flows(&mut self) -> Result<reused_ports::Flows, NetlinkError> {
+        let mut flows = reused_ports::recorded(&mut self.netfilter_socket, &self.table)?;
+        flows.retain(|(address, _)| !self.services.values().any(|it| it.contains(address)));
+        Ok(flows)
     }
 
     pub fn ip_families(&self) -> &'static [IpFamily] {

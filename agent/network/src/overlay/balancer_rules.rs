@@ -15,6 +15,7 @@ use crate::nft::expression::SlotChoice;
 use crate::nft::rule_builder::rule;
 use crate::nft::table::HookPoint;
 use crate::nft::{Chain, Family, Field, Ownership, Set, SetValue, TABLE, Table};
+use crate::reused_ports;
 
 /// Maps a service address to the load-balancing chain for its number of backends, if it has several. The kernel
 /// validates the whole map after each addition, so the usual service with one backend has a rule instead.
@@ -70,6 +71,7 @@ pub fn balancer_table() -> Table {
     let held = || on_overlay().tcp_syn().endpoint_in(HELD_SET);
     let refuse = || {
         [
+            reused_ports::record(rule()),
             // A task that starts or stops may need its own service.
             held().local_destination().accept(),
             held().drop(),
@@ -95,6 +97,7 @@ pub fn balancer_table() -> Table {
             set(CONNECTIONS_SET, &[Ipv4], SetValue::Dynamic),
             set(REFUSED_SET, &[Ipv4], SetValue::Dynamic),
             set(IPV6_SUBNETS, &[Ipv6], SetValue::None),
+            reused_ports::SET,
         ],
         chains: vec![
             balancer_chain(1),

@@ -12,7 +12,7 @@ use super::balancer::{self, Balancer};
 use super::primary::PrimaryNetwork;
 use crate::listeners::ListenerScanner;
 use crate::netlink::{Batch, IpFamily, NetlinkError, Socket, Subsystem, link};
-use crate::{OverlayError, TaskError, conntrack, netns};
+use crate::{OverlayError, TaskError, conntrack, netns, reused_ports};
 
 #[derive(Debug)]
 pub struct OverlayMember {
@@ -67,10 +67,16 @@ impl OverlayMember {
         primary.apply(route, netfilter).map(|()| true)
     }
 
-    pub(super) fn flow_cleanup(&self, removed_backends: Arc<BTreeSet<Ipv4Addr>>) -> FlowCleanup {
-        let netns = Arc::clone(&self.netns);
-        FlowCleanup { netns, families: self.balancer.ip_families(), removed_backends }
+    pub(super) fn flow_cleanup(&self, attempts: Attempts) -> FlowCleanup {
+        FlowCleanup { netns: Arc::clone(&self.netns), families: self.balancer.ip_families(), attempts }
     }
+}
+
+/// Selects connection attempts that will get no answer.
+#[derive(Debug)]
+pub(super) enum Attempts {
+    ToBackends(Arc<BTreeSet<Ipv4Addr>>),
+    FromReusedPorts(reused_ports::Flows),
 }
 
 /// A pending deletion of one task's unanswered TCP connections to removed backends.
@@ -78,13 +84,23 @@ impl OverlayMember {
 pub struct FlowCleanup {
     netns: Arc<OwnedFd>,
     families: &'static [IpFamily],
-    removed_backends: Arc<BTreeSet<Ipv4Addr>>,
+    attempts: Attempts,
 }
 
 impl FlowCleanup {
     /// Deletes the conntrack entries so that the task retries another backend. The kernel scans host-wide tables.
     pub fn run(self) {
         let delete_flows = || {
+            let backends = match &self.attempts {
+                Attempts::ToBackends(backends) => backends,
+                Attempts::FromReusedPorts(flows) => {
+                    return reused_ports::delete(
+                        &mut Socket::open(Subsystem::Netfilter)?,
+                        self.families,
+                        flows,
+                    );
+                }
+            };
             // Checking for pending connection attempts is 100 times cheaper than a conntrack scan.
             if matches!(
                 ListenerScanner::open().and_then(|mut listeners| listeners.has_pending_connects()),
@@ -93,7 +109,7 @@ impl FlowCleanup {
                 return Ok(0);
             }
             let mut socket = Socket::open(Subsystem::Netfilter)?;
-            conntrack::delete_translated_to(&mut socket, self.families, Protocol::Tcp, &self.removed_backends)
+            conntrack::delete_translated_to(&mut socket, self.families, Protocol::Tcp, backends)
         };
         match netns::within(self.netns.as_fd(), delete_flows) {
             Ok(Ok(_)) => {}

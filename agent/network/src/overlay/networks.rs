@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use ipnet::Ipv4Net;
 
 use super::desired::{Overlay, affinity_backends, changed_services, port_backends};
-use super::member::{FlowCleanup, OverlayMember, RemovedMember};
+use super::member::{Attempts, FlowCleanup, OverlayMember, RemovedMember};
 use super::primary::{PrimaryNetwork, Uplink};
 use super::segment::OverlaySegment;
 use super::underlay::{Underlay, Underlays, VxlanParams};
@@ -327,9 +327,22 @@ impl Overlays {
             let tasks = Arc::new(tasks);
             let members =
                 self.members.values().filter(move |member| member.bridge_ports.contains_key(&number));
-            members.map(move |member| member.flow_cleanup(Arc::clone(&tasks)))
+            members.map(move |member| member.flow_cleanup(Attempts::ToBackends(Arc::clone(&tasks))))
         };
         removed.into_iter().flat_map(network_cleanups).collect()
+    }
+
+    /// A task whose table cannot be read is left to the audit.
+    pub fn reused_port_cleanups(&mut self) -> Vec<FlowCleanup> {
+        let cleanup = |member: &mut OverlayMember| {
+            let mut flows = member.balancer.misdirected_flows().ok()?;
+            // The task may translate other connections itself.
+            let overlays =
+                || member.addresses.keys().filter_map(|it| self.segments.get(it)?.overlay.as_ref());
+            flows.retain(|(address, _)| overlays().any(|it| it.subnet.contains(address)));
+            (!flows.is_empty()).then(|| member.flow_cleanup(Attempts::FromReusedPorts(flows)))
+        };
+        self.members.values_mut().filter_map(cleanup).collect()
     }
 
     pub fn teardown(&mut self) -> Result<(), NetlinkError> {

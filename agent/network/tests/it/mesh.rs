@@ -11,8 +11,9 @@ use swarm_test_support::{Deadline, SetOnDrop, require_program, wait_until};
 
 use crate::world::{
     Connection, HANDSHAKE_TIMEOUT, NO_REPLY_TIMEOUT, Server, ServerReply, TASK_PORT, TEST_TIMEOUT, Task,
-    TestCluster, connect_and_reset, connect_completes, connect_from, host_port, start_connect,
-    syn_retransmissions, task_address, tcp_request, udp_exchange, udp_exchange_with, udp_request, with_nodes,
+    TestCluster, connect_and_reset, connect_and_vanish, connect_completes, connect_from, host_port,
+    start_connect, syn_retransmissions, task_address, tcp_request, udp_exchange, udp_exchange_with,
+    udp_request, with_nodes,
 };
 
 const PORT: u16 = 8080;
@@ -263,6 +264,24 @@ fn a_client_port_reused_after_a_reset_soon_reaches_the_new_backend() {
         let again =
             world.at_client(|| Connection::read_greeting(connect_from(from, world.endpoint(1, PORT))?));
         assert_eq!(again.unwrap().greeting.name, "web.2");
+    });
+}
+
+#[test]
+fn a_reused_client_port_leaves_a_silent_backend_and_idle_connections_stay() {
+    with_nodes(2, |world| {
+        let [silent, idle, alive] = [0, 1, 2].map(|it| world.start_task(2, it, &format!("web.{it}")));
+        let (from, to) = (SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, 45_000), world.endpoint(1, PORT));
+        world.publish(PORT, &[&idle]);
+        let mut kept = world.at_client(|| Connection::open(to, TEST_TIMEOUT)).unwrap();
+        world.publish(PORT, &[&silent]);
+        world.at_client(|| connect_and_vanish(from, to));
+        world.at_node(1, || connect_and_vanish(from, to));
+        world.publish(PORT, &[&alive]);
+        world.node(2).detach("web.0").unwrap();
+        let server = || Connection::read_greeting(connect_from(from, to).unwrap()).unwrap().greeting.name;
+        assert_eq!([world.at_client(server), world.at_node(1, server)], ["web.2"; 2]);
+        kept.echo("still there").unwrap();
     });
 }
 

@@ -366,6 +366,21 @@ fn a_client_port_reused_after_a_reset_soon_reaches_the_new_task() {
 }
 
 #[test]
+fn a_reused_client_port_leaves_a_silent_task_that_was_not_given_up() {
+    with_network(2, |world, net| {
+        let [_silent, _alive, client] =
+            [(2, 0), (2, 1), (1, 2)].map(|(node, it)| net.start_task(world, node, it));
+        let (from, to) = (SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, 45_000), task_endpoint(SERVICE));
+        net.set_backends(world, &[0]);
+        client.within(|| crate::world::connect_and_vanish(from, to));
+        net.set_backends(world, &[1]);
+        world.node(2).detach("1.0").unwrap();
+        let again = client.within(|| Connection::read_greeting(connect_from(from, to)?));
+        assert_eq!(again.unwrap().greeting.name, "1.1");
+    });
+}
+
+#[test]
 fn a_service_may_have_4096_tasks() {
     with_network(2, |world, net| {
         net.overlay.subnet = "10.128.0.0/16".parse().unwrap();

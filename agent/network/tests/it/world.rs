@@ -419,6 +419,13 @@ pub fn connect_and_reset(from: SocketAddrV4, to: SocketAddrV4, listener: &TcpLis
     assert_eq!(stream.read(&mut [0]).unwrap_err().kind(), io::ErrorKind::ConnectionReset);
 }
 
+/// Opens a connection, and closes it without a packet, as a client does that loses its power or its NAT entry.
+pub fn connect_and_vanish(from: SocketAddrV4, to: SocketAddrV4) {
+    let stream = connect_from(from, to).unwrap();
+    Connection::read_greeting(stream.try_clone().unwrap()).unwrap().echo("established").unwrap();
+    setsockopt(&stream, sockopt::TcpRepair, &1).unwrap();
+}
+
 /// Starts a non-blocking connect.
 pub fn start_connect(to: SocketAddrV4) -> io::Result<TcpStream> {
     use nix::sys::socket::{AddressFamily, SockFlag, SockType, SockaddrIn, connect, socket};

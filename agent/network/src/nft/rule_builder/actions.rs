@@ -1,7 +1,8 @@
 //! Verdicts, counters, and changes to packets other than address translation.
 
 use super::{
-    DESTINATION, IPV4_DSCP_MASK, IPV6_DSCP_MASK, PORT_KEY, REG_0, RuleBuilder, ipv6_dscp, load_port_key,
+    DESTINATION, IPV4_DSCP_MASK, IPV6_DSCP_MASK, PORT_KEY, REG_0, REG_1, RuleBuilder, ipv6_dscp,
+    load_port_key,
 };
 use crate::nft::expression::{self as make, ConntrackKey, Expression, Lookup, Meta, Payload, Verdict};
 
@@ -50,6 +51,18 @@ impl RuleBuilder {
     pub fn record_destination(self, set: &str) -> Self {
         let record = |address| [make::payload(address, REG_0), make::add_to_set(set, REG_0)];
         self.add_for_address(DESTINATION, |address| format!("add @{set} {{ {address} }}"), record)
+    }
+
+    /// Like [`Self::record_destination`], with the source port after the address.
+    pub fn record_destination_and_source_port(self, set: &str) -> Self {
+        let record = |address| {
+            [
+                make::payload(address, REG_0),
+                make::payload(Payload::SOURCE_PORT, REG_1),
+                make::add_to_set(set, REG_0),
+            ]
+        };
+        self.add_for_address(DESTINATION, |address| format!("add @{set} {{ {address} . th sport }}"), record)
     }
 
     /// Counts the packet by destination address in a dynamic set. For IPv6, the last four bytes are the key.

@@ -15,7 +15,9 @@ const UDP: u8 = 17;
 const ICMP: u8 = 1;
 const ICMPV6: u8 = 58;
 const TCP_FLAG_SYN: u8 = 0x02;
+const TCP_FLAG_ACK: u8 = 0x10;
 const DIRECTION_REPLY: u8 = 1;
+const IPS_ASSURED: u32 = 1 << 2;
 const IPS_CONFIRMED: u32 = 1 << 3;
 const IPS_DST_NAT: u32 = 1 << 5;
 const ADDRESS_TYPE_UNICAST: u32 = 1;
@@ -233,6 +235,16 @@ impl RuleBuilder {
         self.add("tcp flags syn", is_protocol(TCP).into_iter().chain(flags))
     }
 
+    /// Matches a client's SYN, and not the server's.
+    pub fn tcp_first_syn(self) -> Self {
+        let flags = masked_equals(
+            make::payload(Payload::TCP_FLAGS, REG_0),
+            &[TCP_FLAG_SYN | TCP_FLAG_ACK],
+            &[TCP_FLAG_SYN],
+        );
+        self.add("tcp flags & (syn | ack) == syn", is_protocol(TCP).into_iter().chain(flags))
+    }
+
     /// Matches packets whose protocol and destination port are (or are not) in the set.
     pub fn port_in(self, comparison: Compare, set: &str) -> Self {
         let lookup = make::lookup(set, REG_0, membership_lookup(comparison));
@@ -290,6 +302,11 @@ impl RuleBuilder {
     pub fn ct_status_dnat(self) -> Self {
         let status = make::conntrack(ConntrackKey::Status, REG_0);
         self.add("ct status dnat", has_bits(status, IPS_DST_NAT))
+    }
+
+    /// Matches connections that have completed their handshake.
+    pub fn ct_assured(self) -> Self {
+        self.add("ct status assured", has_bits(make::conntrack(ConntrackKey::Status, REG_0), IPS_ASSURED))
     }
 
     /// Matches connections that conntrack has stored, whose address translation is therefore fixed.
