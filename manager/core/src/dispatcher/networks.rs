@@ -35,6 +35,8 @@ pub(crate) struct NetworkDispatcher {
     released: ReleasedAddresses,
     /// Whether a node has connected or disconnected, which may change the rows of reused addresses.
     are_reused_rows_dirty: bool,
+    /// The addresses whose rows were last built with nodes that this leader has not heard from.
+    guarded_rows: BTreeSet<(NetworkId, Ipv4Addr)>,
     nodes: BTreeMap<NodeId, AgentSync>,
     /// The nodes that have unsent changes or an unacknowledged message.
     pending_nodes: BTreeSet<NodeId>,
@@ -68,14 +70,15 @@ pub(crate) type BackendSelector<'a> =
     &'a dyn Fn(NetworkId, ServiceId) -> (BTreeSet<Ipv4Addr>, BTreeSet<SocketAddrV4>);
 
 impl NetworkDispatcher {
-    pub fn new(epoch: u64) -> Self {
+    pub fn new(epoch: u64, store: &Store, now: Timestamp) -> Self {
         Self {
             epoch,
             last_version: 0,
             members: BTreeMap::new(),
             removed_services: BTreeMap::new(),
             held_ports: HeldPorts::new(),
-            released: ReleasedAddresses::default(),
+            released: ReleasedAddresses::new(store, now),
+            guarded_rows: BTreeSet::new(),
             are_reused_rows_dirty: false,
             nodes: BTreeMap::new(),
             pending_nodes: BTreeSet::new(),
@@ -100,6 +103,7 @@ impl NetworkDispatcher {
 
     pub fn forget_node(&mut self, node: NodeId) {
         self.released.forget_node(node);
+        self.are_reused_rows_dirty |= !self.guarded_rows.is_empty();
     }
 
     pub fn resend_all(&mut self, node: NodeId) {
@@ -140,12 +144,14 @@ impl NetworkDispatcher {
 
     fn mark_reused_rows(&mut self, store: &Store) {
         let is_reused = |it: &(NetworkId, Ipv4Addr)| store.task_by_address(it.0, it.1).is_some();
-        for (network, address) in Vec::from_iter(self.released.addresses().filter(is_reused)) {
+        let guarded = std::mem::take(&mut self.guarded_rows);
+        for (network, address) in Vec::from_iter(self.released.addresses().chain(guarded).filter(is_reused)) {
             self.mark_row(network, NetworkRow::Endpoint(address));
         }
     }
 
     fn join_or_leave(&mut self, network: NetworkId, node: NodeId, joins: bool) {
+        self.are_reused_rows_dirty |= !self.guarded_rows.is_empty();
         if let Some(sync) = self.nodes.get_mut(&node) {
             // For a leaving node, an empty change suffices: `flush` sees that it has no task on the network any more.
             sync.pending_changes.insert(
@@ -222,7 +228,8 @@ impl NetworkDispatcher {
         let Some(sync) = self.nodes.get_mut(&node) else { return };
         if version.epoch == self.epoch && sync.sent_version == Some(version.number) {
             sync.acked_version = version.number;
-            self.released.acknowledge(node, version.number);
+            let is_first = self.released.acknowledge(node, version.number);
+            self.are_reused_rows_dirty |= is_first && !self.guarded_rows.is_empty();
             if sync.pending_changes.is_empty() {
                 self.pending_nodes.remove(&node);
             }
@@ -264,6 +271,8 @@ impl NetworkDispatcher {
             select_backends,
             released: &self.released,
             cut_off_nodes: self.cut_off_nodes(),
+            members: &self.members,
+            guarded_rows: &mut self.guarded_rows,
             held_ports: &self.held_ports,
             services: BTreeMap::new(),
             tables: BTreeMap::new(),
@@ -330,6 +339,8 @@ struct RowCache<'a> {
     held_ports: &'a HeldPorts,
     released: &'a ReleasedAddresses,
     cut_off_nodes: BTreeMap<NetworkId, Vec<NodeId>>,
+    members: &'a BTreeMap<NetworkId, BTreeMap<NodeId, BTreeSet<TaskId>>>,
+    guarded_rows: &'a mut BTreeSet<(NetworkId, Ipv4Addr)>,
     services: BTreeMap<(NetworkId, ServiceId), Option<NetworkService>>,
     tables: BTreeMap<NetworkId, Arc<NetworkTable>>,
 }
@@ -360,11 +371,13 @@ impl RowCache<'_> {
         if let Some(table) = self.tables.get(&network.id) {
             return Arc::clone(table);
         }
-        let tasks = || self.store.tasks_on_network(network.id);
+        let store = self.store;
+        let tasks = || store.tasks_on_network(network.id);
         let attached = self.store.services_on_network(&network.spec.name).map(|service| service.id);
         let services: BTreeSet<ServiceId> = attached.chain(tasks().map(|(_, task)| task.service)).collect();
         let endpoints =
             tasks().filter_map(|(address, task)| Some((address, self.endpoint_row(network, address, task)?)));
+        let endpoints = endpoints.collect();
         let table = Arc::new(NetworkTable {
             name: network.spec.name.clone(),
             number: network.number,
@@ -374,7 +387,7 @@ impl RowCache<'_> {
             internal: network.spec.internal,
             ipv6_subnet: network.ipv6_subnet,
             encrypted: network.spec.encrypted,
-            endpoints: endpoints.collect(),
+            endpoints,
             services: services
                 .into_iter()
                 .filter_map(|id| Some((id, self.service_row(network, id)?)))
@@ -385,13 +398,21 @@ impl RowCache<'_> {
     }
 
     fn endpoint_row(
-        &self,
+        &mut self,
         network: &Network,
         address: Ipv4Addr,
         task: &Task,
     ) -> Option<swarm_model::Endpoint> {
         let cut_off = self.cut_off_nodes.get(&network.id).into_iter().flatten().copied();
         let mut outdated = self.released.outdated_nodes((network.id, address), task.service, cut_off);
+        let mut unheard = self.released.unheard_nodes((network.id, address), task, self.store);
+        unheard.retain(|node| {
+            Some(*node) != task.node && self.members.get(&network.id).is_some_and(|it| it.contains_key(node))
+        });
+        if !unheard.is_empty() {
+            self.guarded_rows.insert((network.id, address));
+        }
+        outdated.extend(unheard);
         // The clients of a static address mean whatever has that address.
         let is_static =
             |it: &ServiceSpec| it.task.container.chosen_addresses.contains_key(&network.spec.name);

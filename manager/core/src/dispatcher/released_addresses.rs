@@ -1,12 +1,15 @@
 //! Remembers which service had a released network address, until every node on the network has learned of the release.
 //!
 //! A node that is cut off from the managers still sends that service's connections to the address. The records are not
-//! replicated, so a new leader knows only the releases of its own term.
+//! replicated. For a node that a new leader has not heard from, any address that a task got after the node went down may
+//! be a reused one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use swarm_model::{NetworkId, NodeId, ServiceId};
+use swarm_model::{NetworkId, NodeId, ServiceId, Task, Timestamp};
+
+use crate::store::Store;
 
 const MAX_RECORDS: usize = 16_384;
 
@@ -15,6 +18,8 @@ pub(super) struct ReleasedAddresses {
     releases: BTreeMap<(NetworkId, Ipv4Addr), Release>,
     /// The newest table version that each node has acknowledged, also in an earlier session.
     acked_versions: BTreeMap<NodeId, u64>,
+    /// The nodes without an acknowledgement in this term, each after the latest time that its tables can be from.
+    unheard: BTreeSet<(Timestamp, NodeId)>,
 }
 
 #[derive(Debug)]
@@ -26,6 +31,11 @@ struct Release {
 }
 
 impl ReleasedAddresses {
+    pub fn new(store: &Store, now: Timestamp) -> Self {
+        let unheard = store.nodes().map(|it| (it.downtime.as_ref().map_or(now, |it| it.since), it.id));
+        Self { unheard: unheard.collect(), ..Self::default() }
+    }
+
     pub fn record(&mut self, address: (NetworkId, Ipv4Addr), service: ServiceId, version: u64) {
         if let Some(release) = self.releases.get_mut(&address) {
             *release = Release { service: release.service.filter(|it| *it == service), version };
@@ -34,8 +44,34 @@ impl ReleasedAddresses {
         }
     }
 
-    pub fn acknowledge(&mut self, node: NodeId, version: u64) {
-        self.acked_versions.insert(node, version);
+    /// Returns whether this is the node's first acknowledgement.
+    pub fn acknowledge(&mut self, node: NodeId, version: u64) -> bool {
+        let is_first = self.acked_versions.insert(node, version).is_none();
+        if is_first {
+            self.unheard.retain(|it| it.1 != node);
+        }
+        is_first
+    }
+
+    /// Returns the nodes whose tables are older than the task, unless its service had the address at that time too.
+    pub fn unheard_nodes(
+        &self,
+        (network, address): (NetworkId, Ipv4Addr),
+        task: &Task,
+        store: &Store,
+    ) -> Vec<NodeId> {
+        let mut older = self.unheard.iter().take_while(|it| it.0 < task.created_at).peekable();
+        if older.peek().is_none() {
+            return Vec::new();
+        }
+        let reserver = store
+            .service(task.service)
+            .filter(|it| it.replica_addresses.get(&network).is_some_and(|it| it.contains(&address)));
+        let same_slot = store
+            .tasks_of_slot(task.service, task.slot)
+            .filter(|it| it.networks.get(&network) == Some(&address));
+        let owned_since = same_slot.map(|it| it.created_at).chain(reserver.map(|it| it.created_at)).min();
+        older.filter(|it| owned_since.is_none_or(|since| it.0 < since)).map(|it| it.1).collect()
     }
 
     pub fn addresses(&self) -> impl Iterator<Item = (NetworkId, Ipv4Addr)> {
@@ -67,6 +103,7 @@ impl ReleasedAddresses {
 
     pub fn forget_node(&mut self, node: NodeId) {
         self.acked_versions.remove(&node);
+        self.unheard.retain(|it| it.1 != node);
     }
 
     fn acked_version(&self, node: NodeId) -> u64 {

@@ -53,12 +53,12 @@ pub(crate) struct Dispatcher {
 }
 
 impl Dispatcher {
-    pub fn new(term: u64, store: &Store) -> Self {
+    pub fn new(term: u64, store: &Store, now: Timestamp) -> Self {
         let mut dispatcher = Self {
             assignments: Assignments::new(term),
             files: FileDispatcher::new(term),
             mesh: Mesh::new(term),
-            networks: NetworkDispatcher::new(term),
+            networks: NetworkDispatcher::new(term, store, now),
             routes: Routes::new(term, store),
             auth_targets: route_rows::auth_targets(store),
             drain_gates: DrainGates::default(),

@@ -417,8 +417,8 @@ fn a_container_needs_its_port_and_static_address_only_when_it_starts() {
 
 #[test]
 fn a_cut_off_node_is_kept_from_the_addresses_that_it_knows_as_another_services() {
-    for reuser in ["new", "old"] {
-        let mut world = TestWorld::with_agents(209, 1, 2);
+    for (reuser, changes_leader) in [("new", false), ("old", false), ("new", true)] {
+        let mut world = TestWorld::with_agents(209, if changes_leader { 3 } else { 1 }, 2);
         let id = create_network(&mut world, "small", Some("10.9.0.0/29")).network.id;
         let on_host = |name, replicas, host: usize| {
             let mut spec =
@@ -442,6 +442,10 @@ fn a_cut_off_node_is_kept_from_the_addresses_that_it_knows_as_another_services()
             world.run_for(Duration::from_secs(10));
         }
         world.wait_running(reuser, 2);
+        if changes_leader {
+            world.change_leader();
+            world.run_for(Duration::from_secs(10));
+        }
         let mut reused = 0;
         for (address, endpoint) in &world.agents[0].networks[&id].endpoints {
             let is_misled = known.endpoints.get(address).is_some_and(|it| it.service != endpoint.service);
