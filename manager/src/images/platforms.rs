@@ -104,14 +104,15 @@ impl Images {
         .await
     }
 
-    /// The same parts give the same digest, in any order. If parts are missing, `missing` lists the required ones, and
-    /// the result is empty unless an earlier image has them.
+    /// The same parts give the same digest, in any order. The result is empty if the platforms of `required`, which
+    /// have no part, do not come from an earlier image.
     pub async fn combine(
         &self,
         by: Principal,
         mut digests: Vec<String>,
         names: Vec<Reference>,
-        missing: Option<&[String]>,
+        keeps_earlier: bool,
+        required: &[String],
     ) -> Result<Vec<Arc<Image>>, ImageError> {
         let _gc_guard = self.0.gc_lock.read().await;
         let gone = || {
@@ -131,11 +132,10 @@ impl Images {
         let mut whole = ImportedImage { names, ..images.pop().ok_or_else(gone)? };
         images.into_iter().for_each(|it| whole.merge(it));
         // Another digest would replace the tasks of an unchanged image, only because some node is away.
-        let earlier =
-            if missing.is_some() { self.for_caller(&by).find_superset(&whole).await? } else { None };
+        let earlier = if keeps_earlier { self.for_caller(&by).find_superset(&whole).await? } else { None };
         let stored = earlier.iter().flat_map(|it| it.other_platforms.iter().chain([&it.platform]));
         let stored = Vec::from_iter(stored.map(ToString::to_string));
-        if missing.into_iter().flatten().any(|it| !stored.contains(it)) {
+        if required.iter().any(|it| !stored.contains(it)) {
             return Ok(Vec::new());
         }
         if let Some(earlier) = earlier {

@@ -11,8 +11,8 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use swarm_errors::chain;
 use swarm_image::{Credentials, Digest, ImageConfig, StoreError};
-use swarm_manager_core::api::{ApiError, GetNodeImages, GetService, ListImages};
-use swarm_model::{NodeId, NodeRole};
+use swarm_manager_core::api::{ApiError, GetNodeImages, GetService, ListImages, ListNodes, NodeView};
+use swarm_model::{Availability, NodeId, NodeRole, NodeState, Principal};
 use swarm_proto::v1;
 use swarm_proto::v1::images_server::Images;
 use swarm_proto::v1::share_image_request::Stage as WireStage;
@@ -175,14 +175,24 @@ impl Images for ImageCalls {
     }
 
     async fn combine(&self, request: Request<v1::CombineImagesRequest>) -> Reply<v1::LoadImageResponse> {
-        let (by, v1::CombineImagesRequest { digests, names, stack, is_incomplete, required }) =
+        let (by, v1::CombineImagesRequest { digests, names, stack, missing, required }) =
             split_principal(request)?;
         let names = names.iter().map(|it| crate::images::parse_new_name(it)).collect::<Result<_, _>>()?;
+        let nodes = self.operations.query(&Principal::Manager, ListNodes).await?;
+        let can_build = |it: &&NodeView| {
+            it.state == NodeState::Ready && it.node.spec.availability == Availability::Active
+        };
+        // After a failed step, the earlier build would run outdated code.
+        let keeps_earlier = !missing.is_empty()
+            && !nodes
+                .iter()
+                .filter(can_build)
+                .any(|it| missing.contains(&it.node.engine.platform.to_string()));
         let images = self
             .operations
             .images
             .for_stack(&stack)
-            .combine(by, digests, names, is_incomplete.then_some(&required[..]))
+            .combine(by, digests, names, keeps_earlier, &required)
             .await;
         self.operations.images.collect_garbage();
         Ok(Response::new(v1::LoadImageResponse { images: views::wire_images(&images?) }))

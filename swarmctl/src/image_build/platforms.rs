@@ -72,21 +72,12 @@ pub async fn build_each(
         return Err(explain(failures.swap_remove(0).1));
     }
     let name = request.names.join(", ");
-    // After a failed step, the earlier build would run outdated code.
-    let is_incomplete = !failures.is_empty() && failures.iter().all(|it| unavailable.contains(&it.0));
-    let required = Vec::from_iter(failures.iter().map(|it| it.0.clone()).filter(|it| required.contains(it)));
-    if !is_incomplete && !required.is_empty() {
-        return Err(failures.swap_remove(0).1);
-    }
-    let combination = v1::CombineImagesRequest {
-        digests,
-        names: request.names,
-        stack: request.stack,
-        is_incomplete,
-        required,
-    };
+    let missing = Vec::from_iter(failures.iter().map(|it| it.0.clone()));
+    let required = Vec::from_iter(required.into_iter().filter(|it| missing.contains(it)));
+    let combination =
+        v1::CombineImagesRequest { digests, names: request.names, stack: request.stack, required, missing };
     let images = client.images().combine(combination).await?.into_inner().images;
-    if images.is_empty() && is_incomplete {
+    if images.is_empty() && !failures.is_empty() {
         return Err(explain(failures.swap_remove(0).1));
     }
     for (platform, failure) in failures {

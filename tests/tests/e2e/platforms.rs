@@ -54,6 +54,11 @@ fn an_image_is_built_and_stored_for_each_platform_that_its_service_may_run_on() 
     cluster.ctl_ok("node update --availability pause node-2");
     let unchanged = up(portable, "all", "deploy: {mode: global}");
     ["keeps its earlier build", "up to date"].iter().for_each(|it| unchanged.assert_exit(0, it));
+    let listed = cluster.write(
+        "shop/listed.yaml",
+        "{name: shop, services: {all: {build: {context: ., platforms: [linux/amd64, linux/arm64]}, stop_signal: KILL, deploy: {mode: global}}}}",
+    );
+    cluster.ctl(&format!("up --settle 0 -f '{listed}'")).assert_exit(0, "keeps its earlier build");
     cluster.ctl_ok("node update --availability active node-2");
     up(portable, "db", &format!("platform: linux/{OTHER}, volumes: ['./files:/data']")).assert_code(0);
     assert_eq!(built_for("shop_db", 1), [OTHER]);
