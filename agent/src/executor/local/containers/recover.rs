@@ -42,6 +42,9 @@ pub fn recover(containers: &Arc<Containers>) -> Result<RecoveredState, OpenLocal
             stored.pre_reboot_tasks.insert(task);
         }
         let restartable = record.filter(|it| it.ended.is_none() && may_restart(&it.assignment));
+        if let Some(record) = record.filter(|it| it.ended.is_none()) {
+            prepare::adopt(Arc::clone(node), Arc::clone(&record.assignment));
+        }
         let state = match found.state {
             FoundState::Exited(exited) => {
                 if restartable.is_none() && !record.is_some_and(|it| it.assignment.keeps_files) {
@@ -97,9 +100,6 @@ fn adopt_running(
             local.apply_assignment(&record.assignment, &containers.node.config);
         }
     });
-    if let Some(record) = record {
-        prepare::adopt(Arc::clone(node), Arc::clone(&record.assignment));
-    }
     crate::executor::local::live_changes::recover_pause(node, task, &container);
     containers.log_forwarding.mark_running(task);
     node.task_tracker.spawn(watch_exit(Arc::clone(containers), task, container));
