@@ -17,7 +17,7 @@ use swarm_model::{
 
 use crate::observed::ObservedState;
 use crate::observed::raft_membership::RaftStatus;
-use crate::orchestrator::{StatusReason, count_completed_by_state};
+use crate::orchestrator::{StatusReason, count_completed_by_state, newest_per_slot};
 use crate::placement::PlanState;
 use crate::store::Store;
 use crate::views::{
@@ -153,7 +153,14 @@ impl LeaderView<'_> {
             Some(outcome) => Some(outcome.state),
             None => self.observed.tasks.state(task.id),
         };
-        count_completed_by_state(service, self.store.tasks_of_service(service.id).map(|task| &**task), state)
+        let tasks = || self.store.tasks_of_service(service.id).map(|task| &**task);
+        let completed = count_completed_by_state(service, tasks(), state);
+        // A run that succeeded before a scale-up is no partial run of the present job.
+        let was_smaller = service.spec.schedule.is_some()
+            && service.update.as_ref().is_none_or(|it| it.completed_at.is_some())
+            && service.spec.mode.slot_count().is_some_and(|it| completed < it)
+            && newest_per_slot(tasks()).len() == completed as usize;
+        if was_smaller { 0 } else { completed }
     }
 
     fn data_owners(&self, service: &Service) -> BTreeMap<u32, DataOwner> {

@@ -203,9 +203,11 @@ fn slots_that_are_added_to_a_scheduled_job_wait_for_its_next_run() {
     world.update(ServiceSpec { mode: replicated(3, 0).mode, ..spec }.into());
     world.run_for(minutes(2));
     assert_eq!(world.tasks("job").len(), 1);
+    assert_eq!(world.service("job").completed_slots, Some(0));
     assert_eq!(crate::overview::overview(&mut world).problems, []);
     world.run_for(minutes(3));
     assert_eq!(complete_tasks(&mut world), 3);
+    assert_eq!(world.service("job").completed_slots, Some(3));
 }
 
 #[test]
@@ -262,7 +264,8 @@ fn a_job_does_not_wait_for_a_service_that_a_stack_rollback_has_removed() {
 #[test]
 fn the_plan_for_a_scheduled_job_between_runs_counts_no_tasks() {
     let (mut world, spec) = (TestWorld::with_agents(51, 1, 1), scheduled(OverlapPolicy::Skip));
-    world.command(specs::deploy_request(&specs::stack("shop", &[&spec]))).unwrap();
+    let created = world.command(specs::deploy_request(&specs::stack("shop", &[&spec]))).unwrap();
+    assert!(created.changes.iter().all(|it| it.tasks == 0));
     let larger = ServiceSpec { mode: replicated(3, 0).mode, ..spec };
     let view = world.command(specs::deploy_request(&specs::stack("shop", &[&larger]))).unwrap();
     assert_eq!(Vec::from_iter(view.changes.iter().map(|it| it.tasks)), [0]);

@@ -12,7 +12,7 @@ pub(super) fn describe_creation(spec: &ServiceSpec, store: &Store) -> StackChang
     let mut fields = initial_fields(spec);
     fields.retain(|it| NEW_SERVICE_FIELDS.contains(&it.field.as_str()));
     let change = StackChange::new(ChangeAction::Create, ObjectKind::Service, spec.name.clone());
-    StackChange { fields, tasks: slot_count(spec, store), ..change }
+    StackChange { fields, tasks: if spec.schedule.is_some() { 0 } else { slot_count(spec, store) }, ..change }
 }
 
 pub(super) fn describe_update(current: &Service, new: &ServiceSpec, store: &Store) -> StackChange {
