@@ -170,7 +170,7 @@ fn a_failed_adoption_returns_with_the_writes_that_its_tasks_have_accepted() {
 const REPLACED: &str = "{name: shop, volumes: {data: , empty: }, secrets: {key: {file: ./key}}, services: {db: {image: 'busybox:1',
     init: true, volumes: ['data:/data', 'empty:/empty', './dir:/dir'], secrets: [key],
     healthcheck: {test: '! grep broken /data/row', interval: 200ms, retries: 1}},
-    idle: {image: 'busybox:1', init: true, depends_on: {db: {condition: service_healthy}}}}}";
+    idle: {image: 'busybox:1', init: true, command: httpd -f, ports: ['8080:80'], depends_on: {db: {condition: service_healthy}}}}}";
 
 impl Server {
     /// Docker's project is stopped, with this row. The cluster serves other data, and the files of the laptop.
@@ -218,7 +218,7 @@ impl Server {
 fn a_failed_replacement_brings_back_the_stack_that_served() {
     let options = Options { nodes: 1, small_disks: 1, disk_bytes: Some(10 << 30), ..Options::default() };
     let server = Server::with(options).with_stack_to_replace("broken");
-    // Neither a short retention, nor a short disk, nor a stray container in Docker prevents it.
+    // Neither a short retention, nor a short disk, nor a container that has a port in Docker prevents it.
     server.cluster.ctl_ok("cluster update --trash-retention 1s");
     server.cluster.leave_free(1, 1_500);
     server.compose("up --detach --no-deps idle");
@@ -228,6 +228,7 @@ fn a_failed_replacement_brings_back_the_stack_that_served() {
         "{failed:?}"
     );
     assert_eq!(server.cluster.ctl_ok("exec shop_db cat /data/row"), "cluster\n");
+    server.compose("stop");
     server.check_replaced_stack_serves();
 }
 

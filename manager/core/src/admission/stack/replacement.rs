@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use swarm_model::{NodeState, ProjectRecord, ReplacedObjects, StackRevision, UndoOptions, Volume};
 
-use super::RemoveStack;
 use super::trial::{DeploymentBuilder, FinishOptions};
+use super::{RemoveStack, TaskIntent};
 use crate::admission::adoption::ReplacementRequest;
 use crate::admission::remove_volume::RemoveVolume;
 use crate::admission::{Admission, AdmissionDecision, AdmittedCommand};
@@ -85,7 +85,13 @@ impl Admission<'_> {
     ) -> Result<AdmissionDecision, ApiError> {
         let mut trial = DeploymentBuilder::new(self, stack);
         trial.is_rollback = true;
-        let services = Vec::from_iter(old.services.values().map(|it| (**it).clone()));
+        let mut services = Vec::from_iter(old.services.values().map(|it| (**it).clone()));
+        // A port that Docker has taken again must not keep the other services down.
+        trial.set_intent(
+            TaskIntent { replaces_docker: true, ..TaskIntent::default() },
+            false,
+            &mut services,
+        )?;
         let networks = trial.deploy_networks(old.networks.values().cloned().collect())?;
         let volumes = trial.deploy_volumes(old.volumes.values().cloned().collect())?;
         let files = trial.restore_files(&old.files, &services);
