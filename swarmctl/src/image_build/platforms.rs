@@ -1,5 +1,7 @@
 //! Repeats a build for each platform that the leader asks for.
 
+use std::collections::BTreeSet;
+
 use swarm_proto::v1;
 
 use super::progress::BuildDisplay;
@@ -11,21 +13,26 @@ async fn plan(client: &Client, listed: &str, services: Vec<v1::ServiceSpec>) -> 
     if listed.contains(',') {
         require_format(client, swarm_model::Image::INDEX_FORMAT, "images with several platforms").await?;
     }
-    if !listed.is_empty() {
-        let listed = std::collections::BTreeSet::from_iter(listed.split(',').map(|it| it.trim().to_owned()));
-        // A Compose file may list platforms for other clusters too.
-        let (required, optional) = listed.into_iter().partition(|_| services.is_empty());
-        return Ok(v1::BuildPlan { required, optional, unavailable: Vec::new() });
+    let listed =
+        BTreeSet::from_iter(listed.split(',').map(str::trim).filter(|it| !it.is_empty()).map(str::to_owned));
+    if !listed.is_empty() && services.is_empty() {
+        return Ok(v1::BuildPlan { required: Vec::from_iter(listed), ..Default::default() });
     }
-    match client.images().plan_build(v1::PlanBuildRequest { services }).await {
+    let plan = match client.images().plan_build(v1::PlanBuildRequest { services }).await {
         // Older managers deny a call that they do not know. If the caller may not build, the build says so.
         Err(status)
             if matches!(status.code(), tonic::Code::Unimplemented | tonic::Code::PermissionDenied) =>
         {
-            Ok(v1::BuildPlan::default())
+            v1::BuildPlan::default()
         }
-        plan => Ok(plan?.into_inner()),
+        plan => plan?.into_inner(),
+    };
+    if listed.is_empty() {
+        return Ok(plan);
     }
+    // A Compose file may list platforms for other clusters too.
+    let (required, optional) = listed.into_iter().partition(|it| plan.required.contains(it));
+    Ok(v1::BuildPlan { required, optional, ..plan })
 }
 
 /// Skips a platform whose build fails, unless a service cannot leave it. An unchanged image keeps a platform whose nodes are away.

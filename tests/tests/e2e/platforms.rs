@@ -68,6 +68,12 @@ fn an_image_is_built_and_stored_for_each_platform_that_its_service_may_run_on() 
     up(&format!("{portable}ENV V=2"), "db", "volumes: ['./files:/data']").assert_exit(1, "--no-build");
     cluster.ctl_ok("node update --availability active node-2");
     up("FROM busybox:1", "db", "volumes: ['./files:/data']").assert_exit(1, &format!("linux/{OTHER}"));
+    let listed = cluster.write(
+        "shop/listed.yaml",
+        "{name: shop, services: {db: {build: {context: ., platforms: [linux/amd64, linux/arm64]}, stop_signal: KILL, volumes: ['./files:/data']}}}",
+    );
+    cluster.ctl(&format!("up --settle 0 -f '{listed}'")).assert_exit(1, &format!("linux/{OTHER}"));
+    assert_eq!(built_for("shop_db", 1), [OTHER]);
     let per_platform = format!("{portable}COPY $TARGETARCH /script\nRUN sh /script");
     cluster.write(&format!("shop/{OWN}"), "true");
     for (script, expected) in [("true", ""), ("false", "will not run on")] {
