@@ -80,6 +80,7 @@ pub fn wire_service(view: &ServiceView) -> v1::Service {
         desired_tasks: view.desired,
         lifecycle: v1::Lifecycle::from(view.lifecycle).into(),
         completed_tasks: view.completed_slots,
+        smaller_run_tasks: view.smaller_run_slots,
         remarks: view.status_reasons.iter().map(ToString::to_string).collect(),
         remark_kinds: view.status_reasons.iter().map(|reason| status_reason_kind(reason) as i32).collect(),
         data: view.data_owners.iter().map(wire_data_owner).collect(),

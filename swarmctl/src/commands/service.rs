@@ -317,5 +317,8 @@ fn format_replicas(service: &v1::Service, spec: &v1::ServiceSpec) -> String {
         }
         _ => desired,
     };
-    format!("{running}/{concurrency} ({completed}/{desired} completed)")
+    format!(
+        "{running}/{concurrency} ({completed}/{} completed)",
+        service.smaller_run_tasks.unwrap_or(desired)
+    )
 }

@@ -116,6 +116,7 @@ impl LeaderView<'_> {
             running_tasks: self.running_count(service),
             desired: self.plan_state.desired_slots(service, self.store, self.observed),
             completed_slots: service.spec.mode.is_job().then(|| self.completed_slot_count(service)),
+            smaller_run_slots: self.smaller_run_slots(service),
             status_reasons: self.plan_state.status_reasons(service.id).to_vec(),
             colocation_reason: self.colocation_reason(service).unwrap_or_default(),
             data_owners: self.data_owners(service),
@@ -153,14 +154,16 @@ impl LeaderView<'_> {
             Some(outcome) => Some(outcome.state),
             None => self.observed.tasks.state(task.id),
         };
-        let tasks = || self.store.tasks_of_service(service.id).map(|task| &**task);
-        let completed = count_completed_by_state(service, tasks(), state);
-        // A run that succeeded before a scale-up is no partial run of the present job.
-        let was_smaller = service.spec.schedule.is_some()
-            && service.update.as_ref().is_none_or(|it| it.completed_at.is_some())
-            && service.spec.mode.slot_count().is_some_and(|it| completed < it)
-            && newest_per_slot(tasks()).len() == completed as usize;
-        if was_smaller { 0 } else { completed }
+        count_completed_by_state(service, self.store.tasks_of_service(service.id).map(|task| &**task), state)
+    }
+
+    fn smaller_run_slots(&self, service: &Service) -> Option<u32> {
+        service.spec.schedule.as_ref()?;
+        service.update.as_ref()?.completed_at?;
+        let completed = self.completed_slot_count(service);
+        let started = newest_per_slot(self.store.tasks_of_service(service.id).map(|task| &**task)).len();
+        ((1..service.spec.mode.slot_count()?).contains(&completed) && started == completed as usize)
+            .then_some(completed)
     }
 
     fn data_owners(&self, service: &Service) -> BTreeMap<u32, DataOwner> {

@@ -85,6 +85,8 @@ pub struct ServiceView {
     pub desired: u32,
     /// The number of slots that completed in the last run, if the service is a job.
     pub completed_slots: Option<u32>,
+    /// The size of a scheduled job's last run, if that run succeeded and the job was scaled up since.
+    pub smaller_run_slots: Option<u32>,
     /// The reasons why work on the service is delayed or was abandoned.
     pub status_reasons: Vec<StatusReason>,
     /// The reason why all replicas must run on one node. It is empty if they need not, or if there is only one.

@@ -120,7 +120,10 @@ fn format_mode(service: &v1::Service, spec: &v1::ServiceSpec) -> String {
     match service.completed_tasks {
         None if service.is_asleep() => format!("{mode}, asleep"),
         None => format!("{mode}, {running} of {desired} running"),
-        Some(completed) => format!("{mode}, {completed} of {desired} completed, {running} running"),
+        Some(completed) => format!(
+            "{mode}, {completed} of {} completed, {running} running",
+            service.smaller_run_tasks.unwrap_or(desired)
+        ),
     }
 }
 

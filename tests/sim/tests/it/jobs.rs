@@ -203,11 +203,11 @@ fn slots_that_are_added_to_a_scheduled_job_wait_for_its_next_run() {
     world.update(ServiceSpec { mode: replicated(3, 0).mode, ..spec }.into());
     world.run_for(minutes(2));
     assert_eq!(world.tasks("job").len(), 1);
-    assert_eq!(world.service("job").completed_slots, Some(0));
+    assert_eq!(world.service("job").smaller_run_slots, Some(1));
     assert_eq!(crate::overview::overview(&mut world).problems, []);
     world.run_for(minutes(3));
     assert_eq!(complete_tasks(&mut world), 3);
-    assert_eq!(world.service("job").completed_slots, Some(3));
+    assert_eq!(world.service("job").smaller_run_slots, None);
 }
 
 #[test]
