@@ -9,7 +9,7 @@ fn network() -> NetworkTable {
     let subnet = swarm_model::Network::default_subnet(1);
     let endpoint = swarm_model::Endpoint {
         node: 1,
-        outdated_nodes: [].into(),
+        outdated_nodes: [2].into(),
         service: swarm_model::ServiceId::from_u128(1),
         name: "web.1".into(),
         hostname: String::new(),

@@ -175,7 +175,7 @@ pub struct Endpoint {
     #[serde(default)]
     pub hostname: String,
     /// The indexes of the cut-off nodes that know this address as another service's. Their tasks cannot connect to it.
-    #[serde(skip)]
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub outdated_nodes: BTreeSet<u16>,
 }
 

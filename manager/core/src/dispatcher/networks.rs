@@ -35,7 +35,7 @@ pub(crate) struct NetworkDispatcher {
     released: ReleasedAddresses,
     /// Whether a node has connected or disconnected, which may change the rows of reused addresses.
     are_reused_rows_dirty: bool,
-    /// The addresses whose rows were last built with nodes that this leader has not heard from.
+    /// The addresses whose rows were last built with nodes that have sent this leader no acknowledgement.
     guarded_rows: BTreeSet<(NetworkId, Ipv4Addr)>,
     nodes: BTreeMap<NodeId, AgentSync>,
     /// The nodes that have unsent changes or an unacknowledged message.

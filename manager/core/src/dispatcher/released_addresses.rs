@@ -1,8 +1,8 @@
 //! Remembers which service had a released network address, until every node on the network has learned of the release.
 //!
 //! A node that is cut off from the managers still sends that service's connections to the address. The records are not
-//! replicated. For a node that a new leader has not heard from, any address that a task got after the node went down may
-//! be a reused one.
+//! replicated. Until a node has acknowledged a table of a new leader, any address that a task got after its last
+//! contact may be a reused one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -32,7 +32,9 @@ struct Release {
 
 impl ReleasedAddresses {
     pub fn new(store: &Store, now: Timestamp) -> Self {
-        let unheard = store.nodes().map(|it| (it.downtime.as_ref().map_or(now, |it| it.since), it.id));
+        let unheard = store
+            .nodes()
+            .map(|it| (it.downtime.as_ref().map_or(now, |it| it.last_contact.unwrap_or(it.since)), it.id));
         Self { unheard: unheard.collect(), ..Self::default() }
     }
 

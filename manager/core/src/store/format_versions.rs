@@ -149,7 +149,7 @@ enums! {
         #[since(13, "a new manager address")] SetManagerAddress { node, address },
         UnregisterManager { node, raft_id },
         RemoveNode { node },
-        #[since(3, "node events")] RecordDowntime { node, cause, running },
+        #[since(3, "node events")] RecordDowntime { node, cause, running, #[since(16, "")] last_contact },
         #[since(16, "dead disks")] RecordDeadDisk { node, is_dead },
         CreateService(service),
         UpdateService(update),
@@ -499,7 +499,7 @@ structs! {
         #[since(10, "network encryption keys")] tunnel_keys,
         #[since(16, "dead disks")] has_dead_disk
     }
-    Downtime { since, cause, running }
+    Downtime { since, cause, running, #[since(16, "")] last_contact }
     NodeSpec { role, availability, labels }
     EngineDescription {
         hostname, platform, resources, labels, data_address, version,

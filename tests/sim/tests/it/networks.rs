@@ -439,10 +439,12 @@ fn a_cut_off_node_is_kept_from_the_addresses_that_it_knows_as_another_services()
         // The first two tasks take the addresses that were never used.
         for replicas in [2, 0, 2] {
             world.update(on_host(reuser, replicas, 0).into());
-            world.run_for(Duration::from_secs(10));
+            // The shorter rounds end before the node is marked as down.
+            world.run_for(Duration::from_secs(if changes_leader { 3 } else { 10 }));
         }
         world.wait_running(reuser, 2);
-        if changes_leader {
+        for _ in (0..2).filter(|_| changes_leader) {
+            world.run_for(Duration::from_secs(30));
             world.change_leader();
             world.run_for(Duration::from_secs(10));
         }

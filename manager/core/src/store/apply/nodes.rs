@@ -148,8 +148,9 @@ impl Store {
         id: NodeId,
         cause: Option<DowntimeCause>,
         running: BTreeSet<TaskId>,
+        last_contact: Option<swarm_model::Timestamp>,
     ) -> Result {
-        let downtime = cause.map(|cause| Downtime { since: stamp.at, cause, running });
+        let downtime = cause.map(|cause| Downtime { since: stamp.at, cause, running, last_contact });
         self.change_node(id, |node| node.downtime = downtime)
     }
 
