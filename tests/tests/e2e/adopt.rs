@@ -170,7 +170,8 @@ fn a_failed_adoption_returns_with_the_writes_that_its_tasks_have_accepted() {
 const REPLACED: &str = "{name: shop, volumes: {data: , empty: }, secrets: {key: {file: ./key}}, services: {db: {image: 'busybox:1',
     init: true, volumes: ['data:/data', 'empty:/empty', './dir:/dir'], secrets: [key],
     healthcheck: {test: '! grep broken /data/row', interval: 200ms, retries: 1}},
-    idle: {image: 'busybox:1', init: true, command: httpd -f, ports: ['8080:80'], depends_on: {db: {condition: service_healthy}}}}}";
+    idle: {image: 'busybox:1', init: true, command: [sh, -c, 'exec httpd -f'], ports: ['8080:80'],
+    depends_on: {db: {condition: service_healthy}}}}}";
 
 impl Server {
     /// Docker's project is stopped, with this row. The cluster serves other data, and the files of the laptop.
