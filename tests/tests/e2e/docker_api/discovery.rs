@@ -96,7 +96,10 @@ fn check_prometheus(cluster: &Cluster, sh: &Shell) {
         "exec prometheus --config.file=prometheus.yml --storage.tsdb.path=tsdb --web.listen-address={address}"
     );
     let mut server = KillOnDrop(cluster.network().spawn(1, &mut sh.command(&line)).unwrap());
-    let task = sh.ok("docker inspect -f {{.NetworkSettings.Networks.app_default.IPAddress}} $(docker ps -lqf name=app_service)");
+    // The newest container may be the one that the last scaling removes.
+    let id = cluster.running("app_service").remove(0).id;
+    let task =
+        sh.ok(&format!("docker inspect -f {{{{.NetworkSettings.Networks.app_default.IPAddress}}}} {id}"));
     let expected = [
         format!("\"{task}:80\""),
         format!("\"{}:80\"", cluster.address(2)),
