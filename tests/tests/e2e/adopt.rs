@@ -224,6 +224,7 @@ fn a_failed_replacement_brings_back_the_stack_that_served() {
     server.cluster.leave_free(1, 1_500);
     server.compose("up --detach --no-deps idle");
     let failed = server.ctl("shop", "adopt --replace --timeout 3s");
+    assert!(failed.stderr.contains("purges that data at once"), "{failed:?}");
     assert!(
         failed.stderr.contains("was not adopted") && !failed.stderr.contains("MAY BE DOWN"),
         "{failed:?}"

@@ -37,6 +37,11 @@ pub async fn run<T>(
         let volumes =
             plan.replaced_volumes.iter().filter_map(|it| source.cluster.volumes.get(it)).cloned().collect();
         Removal { volumes, purge: false, quiet: false, detach: false }.report(client).await?;
+        if !plan.replaced_volumes.is_empty() {
+            eprintln!(
+                "once the move has succeeded, a disk with less than a fifth free purges that data at once"
+            );
+        }
         super::bring::create_volumes(client, plan, true).await?;
         submit.await
     };
