@@ -26,6 +26,7 @@ use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -57,6 +58,8 @@ const ERROR_TAIL_LINES: usize = 20;
 const EVENT_RETRY_DELAY: Duration = Duration::from_millis(10);
 /// A build is cancelled if its client reads no event for this long, so that other builds can run.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+/// The time from a build until its steps are synced. The kernel has written most of them by then.
+const SYNC_DELAY: Duration = Duration::from_secs(35);
 
 #[derive(Debug, Clone, Default)]
 pub struct BuildRequest {
@@ -157,7 +160,14 @@ pub struct Builds {
     images: Images,
     runtime: Arc<Runtime>,
     permits: Arc<Semaphore>,
+    is_sync_scheduled: Arc<AtomicBool>,
     stopping: CancellationToken,
+}
+
+fn prune_and_sync(store: &StepCache) {
+    if let Err(error) = store.prune_and_sync() {
+        tracing::warn!(%error, "cannot clean up the build cache; it may use extra disk space");
+    }
 }
 
 impl Builds {
@@ -170,7 +180,8 @@ impl Builds {
     ) -> io::Result<Self> {
         run::remove_stale_containers(&runtime);
         let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_BUILDS));
-        Ok(Self { store: Arc::new(StepCache::open(directory)?), images, runtime, permits, stopping })
+        let store = Arc::new(StepCache::open(directory)?);
+        Ok(Self { store, images, runtime, permits, is_sync_scheduled: Arc::default(), stopping })
     }
 
     /// Builds an image. Dropping the future cancels the build and discards its unfinished work.
@@ -227,7 +238,21 @@ impl Builds {
                 tracing::warn!(%error, "cannot prune old build cache layers");
             }
         });
+        self.schedule_sync();
         built.unwrap_or_else(|error| Err(BuildError::node_error("build")(io::Error::other(error))))
+    }
+
+    /// Lets the new steps survive a reboot. A step that runs again gives another image, which replaces the tasks.
+    fn schedule_sync(&self) {
+        if self.is_sync_scheduled.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let (store, is_scheduled) = (Arc::clone(&self.store), Arc::clone(&self.is_sync_scheduled));
+        tokio::spawn(self.stopping.clone().run_until_cancelled_owned(async move {
+            tokio::time::sleep(SYNC_DELAY).await;
+            is_scheduled.store(false, Ordering::Relaxed);
+            tokio::task::spawn_blocking(move || prune_and_sync(&store));
+        }));
     }
 
     pub(crate) fn open_context(&self, id: &[u8]) -> io::Result<CachedContext> {
@@ -236,9 +261,7 @@ impl Builds {
 
     /// Prunes the least recently used cache entries and syncs the rest to disk. This call blocks.
     pub(crate) fn prune_and_sync(&self) {
-        if let Err(error) = self.store.prune_and_sync() {
-            tracing::warn!(%error, "cannot clean up the build cache; it may use extra disk space");
-        }
+        prune_and_sync(&self.store);
     }
 
     /// Deletes unused cache entries at an operator's request, and returns their size. This call blocks.

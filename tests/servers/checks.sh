@@ -97,6 +97,9 @@ check_reboot() {
   serves stop clean
   lab reboot 1
   serves stop clean
+  tasks=$(ctl service ps --quiet shop_web shop_db)
+  ctl up
+  [ "$(ctl service ps --quiet shop_web shop_db)" = "$tasks" ]
 }
 
 check_power_cut() {

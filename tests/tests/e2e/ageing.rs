@@ -42,6 +42,20 @@ fn a_lack_of_inodes_evicts_caches_but_not_the_images_of_idle_services() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
+fn cached_steps_are_synced_long_before_the_next_garbage_collection() {
+    let cluster = Cluster::start(1).with_busybox();
+    build(&cluster, "app", "");
+    let read = || {
+        let steps = std::fs::read_dir(cluster.data(1).join("agent/builds/steps")).unwrap().flatten();
+        Vec::from_iter(steps.flat_map(|it| std::fs::read_to_string(it.path())))
+    };
+    poll_until("no step depends on this boot", read, |steps| {
+        !steps.is_empty() && steps.iter().all(|it| it.contains(r#""boot":null"#))
+    });
+}
+
+#[test]
 fn a_leader_evicts_caches_before_it_rejects_a_change() {
     let cluster = small_cluster();
     build(&cluster, "app", "head -c 60000000 /dev/zero >/blob");
