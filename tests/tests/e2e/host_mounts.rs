@@ -198,24 +198,33 @@ fn services_that_share_a_host_directory_run_on_one_node() {
     app.cluster.finish();
 }
 
+/// Creates a service that mounts the host path `name` at `/data`.
+fn create_writer(cluster: &Cluster, name: &str, flags: &str, script: &str) {
+    let mount = format!("type=bind,source={},target=/data", cluster.path(name));
+    cluster.ctl_ok(&format!(
+        "service create --name {name} --mount {mount} {flags} busybox:1 sh -c '{script}; sleep 1d & wait'"
+    ));
+}
+
 #[test]
 fn a_new_service_waits_for_the_writer_of_a_linked_directory_and_data_that_leaves_is_named() {
     let mut cluster = Cluster::start(2).with_busybox();
     cluster.run_on(1, &format!("cd '{}'; mkdir real; ln -s real old; ln -s real link", cluster.path("")));
-    let create = |cluster: &Cluster, name: &str, flags: &str, script: &str| {
-        let mount = format!("type=bind,source={},target=/data", cluster.path(name));
-        cluster.ctl_ok(&format!("service create --name {name} --constraint node.role==worker --mount {mount} {flags} busybox:1 sh -c '{script}; sleep 1d & wait'"))
-    };
-    create(
+    create_writer(
         &cluster,
         "old",
-        "--mount source=part-{{.Task.Slot}},target=/part",
+        "--constraint node.role==worker --mount source=part-{{.Task.Slot}},target=/part",
         r#"trap "sleep 2; echo old >>/data/log; exit" TERM"#,
     );
     cluster.kill_and_restart(2);
     cluster.wait_text(1, "exec old echo reachable", 0, "reachable");
     cluster.ctl_ok("service rm --detach old");
-    create(&cluster, "link", "--mode global --stop-signal KILL", "echo new >>/data/log");
+    create_writer(
+        &cluster,
+        "link",
+        "--constraint node.role==worker --mode global --stop-signal KILL",
+        "echo new >>/data/log",
+    );
     cluster.wait_text(1, "exec link cat /data/log", 0, "old new");
     cluster.wait_text(1, "volume ls", 0, "part-1");
     cluster.ctl_ok("node update --availability drain node-2");
@@ -223,4 +232,29 @@ fn a_new_service_waits_for_the_writer_of_a_linked_directory_and_data_that_leaves
     let removal = cluster.ctl("node rm --force node-2");
     ["volume part-1", "link of service link"].iter().for_each(|it| removal.assert_exit(0, it));
     cluster.ctl_at(2, "cluster leave --force").assert_exit(0, "volumes/part-1");
+}
+
+#[test]
+fn a_new_service_waits_for_a_writer_that_exited_while_swarmd_was_down() {
+    let mut cluster = Cluster::start(1).with_busybox();
+    cluster.run_on(
+        1,
+        &format!("cd '{}'; mkdir real; mkfifo real/pipe; ln -s real old; ln -s real link", cluster.path("")),
+    );
+    let real = PathBuf::from(cluster.path("real"));
+    let script = r#"test -e /data/ran || { touch /data/ran; exec 9>/data/pipe; exit 1; }
+        trap "sleep 2; echo old >>/data/log; exit" TERM; touch /data/restarted"#;
+    create_writer(&cluster, "old", "--restart-in-place --restart-delay 100ms", script);
+    let task = cluster.ctl_ok("service ps --quiet --no-trunc old");
+    cluster.kill(1);
+    // The first run waits for a reader, and closes the pipe by exiting.
+    cluster.run_on(1, &format!("timeout 60 cat '{}/pipe'", real.display()));
+    cluster.restart(1);
+    eventually("the restart", || fs::metadata(real.join("restarted")).map_err(|it| it.to_string()));
+    cluster.wait_text(1, "exec old echo reachable", 0, "reachable");
+    assert_eq!(cluster.ctl_ok("service ps --quiet --no-trunc old"), task);
+    cluster.ctl_ok("service rm --detach old");
+    create_writer(&cluster, "link", "--stop-signal KILL", "echo new >>/data/log");
+    cluster.wait_text(1, "exec link cat /data/log", 0, "old new");
+    cluster.finish();
 }
