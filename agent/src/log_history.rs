@@ -3,6 +3,7 @@
 //! ```text
 //! DIR/SERVICE@STACK/TASK.SLOT.ID.LENGTH.OLDEST.NEWEST.zst   one log file of a task; @STACK is optional
 //! DIR/SERVICE/access.0.ID.LENGTH.OLDEST.NEWEST.zst          the service's lines of one access log file
+//! DIR/SERVICE@STACK/pack.RANDOM.zst                         several small log files of tasks, each with such a name
 //! ```
 //!
 //! The names are the only index, so any segment may be deleted at any time. A segment appears atomically before its
@@ -13,6 +14,7 @@ mod blocks;
 mod eviction;
 mod live_file;
 mod maintenance;
+mod pack;
 mod pattern;
 mod preload;
 mod scanner;

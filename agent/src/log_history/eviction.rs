@@ -68,6 +68,7 @@ mod tests {
             oldest_micros: 0,
             newest_micros: time,
             path: Default::default(),
+            packed_at: None,
         }
     }
 

@@ -22,7 +22,8 @@ pub struct Preloader {
 impl Preloader {
     /// `segments` are in the order in which they will be read. Dropping the result ends the thread.
     pub fn start<'a>(segments: impl Iterator<Item = &'a Segment>) -> Self {
-        let chosen = segments.filter(|it| PRELOADED_BYTES.contains(&it.length)).skip(1).step_by(2);
+        let chosen = segments.filter(|it| it.packed_at.is_none() && PRELOADED_BYTES.contains(&it.length));
+        let chosen = chosen.skip(1).step_by(2);
         let chosen: Vec<(PathBuf, u64)> = chosen.map(|it| (it.path.clone(), it.length)).collect();
         if chosen.is_empty() {
             return Self::default();

@@ -1,22 +1,30 @@
 //! Writes, lists and deletes the compressed files of the history.
 
+use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, DirEntry, File, OpenOptions};
-use std::io::{self, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::ops::Range;
+use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use swarm_errors::ignore_not_found;
 use swarm_model::TaskId;
 
 use super::live_file::Format;
-use super::{blocks, micros};
+use super::{blocks, micros, pack};
 
 /// The fastest regular level of zstd, so that archiving keeps up with a container that floods its log.
 const COMPRESSION_LEVEL: i32 = 1;
-/// A segment counts as at least this size, so that the byte budget also limits the number of files.
+/// A segment counts as at least this size, so that the byte budget also limits the number of segments.
 const MIN_SEGMENT_BYTES: u64 = 16 << 10;
+/// A service with this many files gets its further small segments in packs.
+const MAX_FILES_BEFORE_PACKING: usize = 16;
+/// A pack is deleted as a whole, so it takes only so many segments, and only for so long.
+const MAX_PACKED_SEGMENTS: u32 = 256;
+const MAX_PACK_SPAN: Duration = Duration::from_secs(3_600);
 const MAX_NAME_BYTES: usize = 127;
 const TEMPORARY_PREFIX: &str = ".new-";
 const ACCESS_SOURCE: &str = "access";
@@ -47,12 +55,32 @@ pub struct Segment {
     pub oldest_micros: u64,
     pub newest_micros: u64,
     pub path: PathBuf,
+    /// The position in the file, if that is a pack.
+    pub packed_at: Option<Range<u64>>,
 }
 
 impl Segment {
-    fn from_entry(service: &str, stack: Option<&str>, entry: &DirEntry) -> Option<Self> {
-        let name = entry.file_name();
-        let fields: Vec<&str> = name.to_str()?.split('.').collect();
+    /// Returns the compressed bytes.
+    pub fn open(&self) -> io::Result<io::Take<File>> {
+        let mut file = File::open(&self.path)?;
+        let range = self.packed_at.clone().map_or_else(|| file.metadata().map(|it| 0..it.len()), Ok)?;
+        file.seek(SeekFrom::Start(range.start))?;
+        Ok(file.take(range.end - range.start))
+    }
+
+    fn all_in(service: &str, stack: Option<&str>, entry: &DirEntry) -> io::Result<Vec<Self>> {
+        let (name, path) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
+        if !name.starts_with(pack::NAME_PREFIX) {
+            return Ok(Vec::from_iter(Self::from_name(service, stack, &name, path)));
+        }
+        let packed = ignore_not_found(pack::list(&path))?.into_iter().filter_map(|(name, range)| {
+            Some(Self { packed_at: Some(range), ..Self::from_name(service, stack, &name, path.clone())? })
+        });
+        Ok(packed.collect())
+    }
+
+    fn from_name(service: &str, stack: Option<&str>, name: &str, path: PathBuf) -> Option<Self> {
+        let fields: Vec<&str> = name.split('.').collect();
         let [source, slot, id, length, oldest, newest, "zst"] = fields[..] else { return None };
         let task =
             if source == ACCESS_SOURCE { None } else { Some((source.parse().ok()?, slot.parse().ok()?)) };
@@ -63,7 +91,8 @@ impl Segment {
             length: length.parse().ok()?,
             oldest_micros: oldest.parse().ok()?,
             newest_micros: newest.parse().ok()?,
-            path: entry.path(),
+            path,
+            packed_at: None,
         })
     }
 }
@@ -82,6 +111,14 @@ pub struct SegmentStore {
     used_bytes: AtomicU64,
     /// Keeps an empty directory from being removed just before a segment is moved into it.
     directory_lock: Mutex<()>,
+    /// The packs that take further segments, by directory.
+    open_packs: Mutex<BTreeMap<PathBuf, OpenPack>>,
+}
+
+struct OpenPack {
+    path: PathBuf,
+    segments: u32,
+    created_at: Instant,
 }
 
 impl SegmentStore {
@@ -93,8 +130,8 @@ impl SegmentStore {
                 let _ = fs::remove_file(entry.path());
             }
         }
-        let (generation, used_bytes, directory_lock) = Default::default();
-        Self { directory, generation, used_bytes, directory_lock }
+        let (generation, used_bytes, directory_lock, open_packs) = Default::default();
+        Self { directory, generation, used_bytes, directory_lock, open_packs }
     }
 
     pub fn generation(&self) -> u64 {
@@ -112,7 +149,7 @@ impl SegmentStore {
         }
         create_directory(&self.directory)?;
         let temporary = self.directory.join(format!("{TEMPORARY_PREFIX}{:016x}", rand::random::<u64>()));
-        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
+        let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&temporary)?;
         let written = compress(origin.format(), lines, &file).and_then(|summary| {
             let Some([length, oldest, newest]) = summary else { return fs::remove_file(&temporary) };
             let directory = self.directory.join(match stack.filter(|stack| is_safe_name(stack)) {
@@ -121,15 +158,54 @@ impl SegmentStore {
             });
             let source =
                 origin.task.map_or(format!("{ACCESS_SOURCE}.0"), |(task, slot)| format!("{task}.{slot}"));
-            let bytes = file.metadata()?.len().max(MIN_SEGMENT_BYTES);
-            let _lock = self.directory_lock.lock();
-            create_directory(&directory)?;
-            fs::rename(&temporary, directory.join(format!("{source}.{id}.{length}.{oldest}.{newest}.zst")))?;
-            self.used_bytes.fetch_add(bytes, Ordering::SeqCst);
+            let (name, bytes) =
+                (format!("{source}.{id}.{length}.{oldest}.{newest}.zst"), file.metadata()?.len());
+            if origin.task.is_some() && bytes < MIN_SEGMENT_BYTES && has_many_files(&directory) {
+                let mut compressed = vec![0; bytes as usize];
+                file.read_exact_at(&mut compressed, 0)?;
+                self.add_to_pack(directory, &pack::encode(&name, &compressed), (&file, &temporary))?;
+            } else {
+                self.publish((&file, &temporary), &directory, &name)?;
+            }
+            self.used_bytes.fetch_add(bytes.max(MIN_SEGMENT_BYTES), Ordering::SeqCst);
             self.generation.fetch_add(1, Ordering::SeqCst);
             Ok(())
         });
         written.inspect_err(|_| drop(fs::remove_file(&temporary)))
+    }
+
+    /// Syncs a temporary file, and gives it its final name.
+    fn publish(&self, (file, temporary): (&File, &Path), directory: &Path, name: &str) -> io::Result<()> {
+        file.sync_data()?;
+        let _lock = self.directory_lock.lock();
+        create_directory(directory)?;
+        fs::rename(temporary, directory.join(name))
+    }
+
+    /// Appends to the directory's open pack, or turns the temporary file into a new one.
+    fn add_to_pack(
+        &self,
+        directory: PathBuf,
+        entry: &[u8],
+        (file, temporary): (&File, &Path),
+    ) -> io::Result<()> {
+        let mut packs = self.open_packs.lock();
+        packs.retain(|_, it| it.segments < MAX_PACKED_SEGMENTS && it.created_at.elapsed() < MAX_PACK_SPAN);
+        // The pack may have been evicted. After a failed write, it stays closed.
+        if let Some(pack) = packs.remove(&directory)
+            && let Ok(mut appended) = OpenOptions::new().append(true).open(&pack.path)
+        {
+            appended.write_all(entry)?;
+            packs.insert(directory, OpenPack { segments: pack.segments + 1, ..pack });
+            drop(packs);
+            return appended.sync_data().and_then(|()| fs::remove_file(temporary));
+        }
+        let name = format!("{}{:016x}.zst", pack::NAME_PREFIX, rand::random::<u64>());
+        file.write_all_at(entry, 0)?;
+        self.publish((file, temporary), &directory, &name)?;
+        let pack = OpenPack { path: directory.join(name), segments: 1, created_at: Instant::now() };
+        packs.insert(directory, pack);
+        Ok(())
     }
 
     /// Lists the segments of the services for which `is_selected(service, stack)` is true.
@@ -139,21 +215,24 @@ impl SegmentStore {
             let name = directory.file_name().to_string_lossy().into_owned();
             let (service, stack) = name.split_once('@').map_or((&*name, None), |(a, b)| (a, Some(b)));
             if is_selected(service, stack) && directory.file_type().is_ok_and(|kind| kind.is_dir()) {
-                let files = entries(&directory.path())?;
-                segments.extend(files.iter().filter_map(|file| Segment::from_entry(service, stack, file)));
+                for file in entries(&directory.path())? {
+                    segments.extend(Segment::all_in(service, stack, &file)?);
+                }
             }
         }
         Ok(segments)
     }
 
-    /// Lists all segments, each with the size that counts towards the budget.
+    /// Lists the newest segment of each file, with the file's size that counts towards the budget.
     pub fn measure(&self) -> io::Result<Vec<(Segment, u64)>> {
         let counted_bytes = self.used_bytes();
-        let with_size = |segment: Segment| {
-            let bytes = fs::metadata(&segment.path).ok()?.len().max(MIN_SEGMENT_BYTES);
-            Some((segment, bytes))
+        let with_size = |of_file: &[Segment]| {
+            let newest = of_file.iter().max_by_key(|it| it.newest_micros)?;
+            let bytes = fs::metadata(&newest.path).ok()?.len().max(MIN_SEGMENT_BYTES * of_file.len() as u64);
+            Some((newest.clone(), bytes))
         };
-        let segments: Vec<_> = self.list(|_, _| true)?.into_iter().filter_map(with_size).collect();
+        let listed = self.list(|_, _| true)?;
+        let segments: Vec<_> = listed.chunk_by(|a, b| a.path == b.path).filter_map(with_size).collect();
         // A segment that was written meanwhile may count twice, which only causes an early measurement.
         self.used_bytes.fetch_add(segments.iter().map(|(_, bytes)| bytes).sum(), Ordering::SeqCst);
         self.used_bytes.fetch_sub(counted_bytes, Ordering::SeqCst);
@@ -180,7 +259,7 @@ impl SegmentStore {
     }
 }
 
-/// Compresses `lines` into `file` and syncs it. Returns the length, and the oldest and newest time.
+/// Compresses `lines` into `file`. Returns the length, and the oldest and newest time.
 fn compress(format: Format, lines: impl Read, file: &File) -> io::Result<Option<[u64; 3]>> {
     let mut encoder = zstd::Encoder::new(file, COMPRESSION_LEVEL)?;
     encoder.include_checksum(true)?;
@@ -199,8 +278,12 @@ fn compress(format: Format, lines: impl Read, file: &File) -> io::Result<Option<
         length += block.len() as u64;
         encoder.write_all(block)
     })?;
-    encoder.finish()?.sync_data()?;
+    encoder.finish()?;
     Ok((oldest <= newest).then_some([length, oldest, newest]))
+}
+
+fn has_many_files(directory: &Path) -> bool {
+    fs::read_dir(directory).is_ok_and(|mut files| files.nth(MAX_FILES_BEFORE_PACKING - 1).is_some())
 }
 
 fn create_directory(path: &Path) -> io::Result<()> {

@@ -1,7 +1,6 @@
 //! Reads the log of one origin for a search: first its segments, then its live files.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io::{self, Read};
 
 use swarm_errors::if_found;
@@ -58,8 +57,8 @@ impl Part<'_> {
                     return blocks::for_each(lines.get(offset as usize..).unwrap_or_default(), visit);
                 }
                 // The segment may have been evicted during the search.
-                let Some(file) = if_found(File::open(&segment.path))? else { return Ok(()) };
-                let is_large = file.metadata()?.len() >= READ_AHEAD_MIN_BYTES;
+                let Some(file) = if_found(segment.open())? else { return Ok(()) };
+                let is_large = file.limit() >= READ_AHEAD_MIN_BYTES;
                 let mut lines = zstd::Decoder::new(file)?;
                 io::copy(&mut lines.by_ref().take(offset), &mut io::sink())?;
                 if is_large {

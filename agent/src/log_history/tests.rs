@@ -241,6 +241,40 @@ fn large_and_damaged_segments_do_not_hide_other_lines() {
 }
 
 #[test]
+fn many_short_logs_share_few_files_and_survive_a_torn_write() {
+    let (mut node, mut written, mut followed) = (TestNode::new(), Vec::new(), Vec::new());
+    let mut follower = node.search(Query { follow: true, ..query("job", "") });
+    let mut run = |node: &mut TestNode, id: u128| {
+        node.start(id, "job");
+        node.write(id, false, &id.to_string());
+        node.remove(id);
+        written.push(id.to_string());
+    };
+    for id in 1..=300 {
+        run(&mut node, id);
+        followed.extend((id % 7 == 6).then(|| read(&mut follower)).into_iter().flatten());
+    }
+    let files = BTreeSet::from_iter(node.segments());
+    assert_eq!(files.len(), 18);
+    let all =
+        Vec::from_iter(files.iter().flat_map(|it| zstd::decode_all(&fs::read(it).unwrap()[..]).unwrap()));
+    assert_eq!(memchr::memchr_iter(b'\n', &all).count(), 300);
+    // A power loss cuts the next segment short, or leaves zeros.
+    let torn = pack::encode(&format!("{}.1.1.1.1.{}.zst", TaskId::from_u128(999), u64::MAX), &[1; 50]);
+    let packs = files.iter().filter(|it| it.to_string_lossy().contains(pack::NAME_PREFIX));
+    packs.zip([&torn[..torn.len() - 1], &[0; 99]]).for_each(|(path, tail)| append(path, tail));
+    node.restart();
+    run(&mut node, 301);
+    assert_eq!(followed, written[..300]);
+    assert_eq!(node.find("job", ""), written);
+    // The oldest pack goes as a whole.
+    node.history.enforce_limits(17 * (16 << 10)).unwrap();
+    assert_eq!(node.find("job", ""), written[16 + 256..]);
+    node.history.enforce_limits(u64::MAX).unwrap();
+    assert_eq!(fs::read_dir(&node.history.store.directory).unwrap().count(), 0);
+}
+
+#[test]
 fn preloaded_segments_keep_their_lines_and_order() {
     let (mut node, mut written) = (TestNode::new(), Vec::new());
     for (id, files) in [(1, 1), (2, 4), (3, 2)] {
