@@ -30,9 +30,6 @@ pub struct Downtime {
     /// The tasks that were running on the node. Recorded only if they keep running while the agent is away.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub running: BTreeSet<TaskId>,
-    /// The time of the agent's last message. `None` before format 16.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub last_contact: Option<Timestamp>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]

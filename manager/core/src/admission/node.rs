@@ -94,6 +94,7 @@ pub(crate) fn new_node(new: NewNode, index: u16, now: Timestamp) -> Node {
         downtime: None,
         tunnel_keys: Vec::new(),
         has_dead_disk: false,
+        outdated_since: None,
     }
 }
 

@@ -17,7 +17,7 @@ use super::connection_holds::HeldPorts;
 use super::mesh::{MAX_ENTRIES_PER_SECOND, MAX_SEND_INTERVAL, MESSAGE_OVERHEAD_ENTRIES};
 use super::released_addresses::ReleasedAddresses;
 use crate::interface::{Effect, SessionId};
-use crate::store::Store;
+use crate::store::{Action, Store};
 
 /// The first state format with overlay networks. An older agent would disconnect if it received their tables.
 pub(crate) const MIN_STATE_FORMAT: u32 = 8;
@@ -33,9 +33,9 @@ pub(crate) struct NetworkDispatcher {
     removed_services: BTreeMap<NetworkId, BTreeSet<ServiceId>>,
     held_ports: HeldPorts,
     released: ReleasedAddresses,
-    /// Whether a node has connected or disconnected, which may change the rows of reused addresses.
+    /// Whether the outdated nodes of `guarded_rows` may have changed.
     are_reused_rows_dirty: bool,
-    /// The addresses whose rows were last built with nodes that have sent this leader no acknowledgement.
+    /// The addresses whose rows were last built with outdated nodes.
     guarded_rows: BTreeSet<(NetworkId, Ipv4Addr)>,
     nodes: BTreeMap<NodeId, AgentSync>,
     /// The nodes that have unsent changes or an unacknowledged message.
@@ -92,13 +92,11 @@ impl NetworkDispatcher {
             AgentSync { session, sent_version: None, acked_version: 0, pending_changes: BTreeMap::new() },
         );
         self.pending_nodes.insert(node);
-        self.are_reused_rows_dirty |= self.released.addresses().next().is_some();
     }
 
     pub fn disconnect(&mut self, node: NodeId) {
         self.nodes.remove(&node);
         self.pending_nodes.remove(&node);
-        self.are_reused_rows_dirty |= self.released.addresses().next().is_some();
     }
 
     pub fn forget_node(&mut self, node: NodeId) {
@@ -144,8 +142,7 @@ impl NetworkDispatcher {
 
     fn mark_reused_rows(&mut self, store: &Store) {
         let is_reused = |it: &(NetworkId, Ipv4Addr)| store.task_by_address(it.0, it.1).is_some();
-        let guarded = std::mem::take(&mut self.guarded_rows);
-        for (network, address) in Vec::from_iter(self.released.addresses().chain(guarded).filter(is_reused)) {
+        for (network, address) in std::mem::take(&mut self.guarded_rows).into_iter().filter(is_reused) {
             self.mark_row(network, NetworkRow::Endpoint(address));
         }
     }
@@ -228,12 +225,22 @@ impl NetworkDispatcher {
         let Some(sync) = self.nodes.get_mut(&node) else { return };
         if version.epoch == self.epoch && sync.sent_version == Some(version.number) {
             sync.acked_version = version.number;
-            let is_first = self.released.acknowledge(node, version.number);
-            self.are_reused_rows_dirty |= is_first && !self.guarded_rows.is_empty();
-            if sync.pending_changes.is_empty() {
+            let is_current = sync.pending_changes.is_empty();
+            let was_outdated = self.released.acknowledge(node, version.number, is_current);
+            self.are_reused_rows_dirty |= was_outdated && !self.guarded_rows.is_empty();
+            if is_current {
                 self.pending_nodes.remove(&node);
             }
         }
+    }
+
+    /// Returns the actions that tell later leaders which nodes have outdated tables.
+    pub fn outdated_actions(&self) -> impl Iterator<Item = Action> {
+        self.released.outdated_actions()
+    }
+
+    pub fn outdated_proposed(&mut self) {
+        self.released.outdated_proposed();
     }
 
     /// Returns the version that every connected node has, or `u64::MAX` if all are up to date.
@@ -269,8 +276,7 @@ impl NetworkDispatcher {
         let mut rows = RowCache {
             store,
             select_backends,
-            released: &self.released,
-            cut_off_nodes: self.cut_off_nodes(),
+            released: &mut self.released,
             members: &self.members,
             guarded_rows: &mut self.guarded_rows,
             held_ports: &self.held_ports,
@@ -302,15 +308,6 @@ impl NetworkDispatcher {
         let cost = Duration::from_micros(entries * 1_000_000 / MAX_ENTRIES_PER_SECOND);
         self.next_send_at = now + cost.min(MAX_SEND_INTERVAL);
     }
-
-    /// Returns the members that get no tables now, for each network with released addresses.
-    fn cut_off_nodes(&self) -> BTreeMap<NetworkId, Vec<NodeId>> {
-        let of_network = |network: NetworkId| {
-            let members = self.members.get(&network).into_iter().flat_map(BTreeMap::keys);
-            (network, members.filter(|it| !self.nodes.contains_key(it)).copied().collect())
-        };
-        BTreeSet::from_iter(self.released.addresses().map(|it| it.0)).into_iter().map(of_network).collect()
-    }
 }
 
 impl AgentSync {
@@ -337,8 +334,7 @@ struct RowCache<'a> {
     store: &'a Store,
     select_backends: BackendSelector<'a>,
     held_ports: &'a HeldPorts,
-    released: &'a ReleasedAddresses,
-    cut_off_nodes: BTreeMap<NetworkId, Vec<NodeId>>,
+    released: &'a mut ReleasedAddresses,
     members: &'a BTreeMap<NetworkId, BTreeMap<NodeId, BTreeSet<TaskId>>>,
     guarded_rows: &'a mut BTreeSet<(NetworkId, Ipv4Addr)>,
     services: BTreeMap<(NetworkId, ServiceId), Option<NetworkService>>,
@@ -403,20 +399,22 @@ impl RowCache<'_> {
         address: Ipv4Addr,
         task: &Task,
     ) -> Option<swarm_model::Endpoint> {
-        let cut_off = self.cut_off_nodes.get(&network.id).into_iter().flatten().copied();
-        let mut outdated = self.released.outdated_nodes((network.id, address), task.service, cut_off);
-        let mut unheard = self.released.unheard_nodes((network.id, address), task, self.store);
-        unheard.retain(|node| {
-            Some(*node) != task.node && self.members.get(&network.id).is_some_and(|it| it.contains_key(node))
-        });
-        if !unheard.is_empty() {
-            self.guarded_rows.insert((network.id, address));
-        }
-        outdated.extend(unheard);
+        let (key, members) = ((network.id, address), self.members.get(&network.id));
+        let nodes = members.into_iter().flat_map(BTreeMap::keys).copied();
+        let mut outdated = self.released.outdated_nodes(key, task.service, nodes);
+        outdated.extend(self.released.unheard_nodes(key, task, self.store));
         // The clients of a static address mean whatever has that address.
         let is_static =
             |it: &ServiceSpec| it.task.container.chosen_addresses.contains_key(&network.spec.name);
-        outdated.retain(|_| !self.store.spec_of(task).is_some_and(is_static));
+        outdated.retain(|node| {
+            Some(*node) != task.node
+                && members.is_some_and(|it| it.contains_key(node))
+                && !self.store.spec_of(task).is_some_and(is_static)
+        });
+        for node in &outdated {
+            self.guarded_rows.insert(key);
+            self.released.record_outdated(*node, task);
+        }
         let outdated_nodes = outdated.into_iter().filter_map(|it| Some(self.store.node(it)?.index)).collect();
         build_endpoint(self.store, task, outdated_nodes)
     }

@@ -1,15 +1,15 @@
 //! Remembers which service had a released network address, until every node on the network has learned of the release.
 //!
 //! A node that is cut off from the managers still sends that service's connections to the address. The records are not
-//! replicated. Until a node has acknowledged a table of a new leader, any address that a task got after its last
-//! contact may be a reused one.
+//! replicated, but [`Node::outdated_since`](swarm_model::Node::outdated_since) is. Until a node has acknowledged a table
+//! of a new leader, the address of any task created since that time, or since the election, may be a reused one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use swarm_model::{NetworkId, NodeId, ServiceId, Task, Timestamp};
 
-use crate::store::Store;
+use crate::store::{Action, Store};
 
 const MAX_RECORDS: usize = 16_384;
 
@@ -20,6 +20,10 @@ pub(super) struct ReleasedAddresses {
     acked_versions: BTreeMap<NodeId, u64>,
     /// The nodes without an acknowledgement in this term, each after the latest time that its tables can be from.
     unheard: BTreeSet<(Timestamp, NodeId)>,
+    /// For each node that is kept from some tasks, the creation time of the oldest one.
+    outdated_since: BTreeMap<NodeId, Timestamp>,
+    /// The nodes whose entry in `outdated_since` has changed since it was last proposed.
+    unproposed: BTreeSet<NodeId>,
 }
 
 #[derive(Debug)]
@@ -32,10 +36,12 @@ struct Release {
 
 impl ReleasedAddresses {
     pub fn new(store: &Store, now: Timestamp) -> Self {
-        let unheard = store
-            .nodes()
-            .map(|it| (it.downtime.as_ref().map_or(now, |it| it.last_contact.unwrap_or(it.since)), it.id));
-        Self { unheard: unheard.collect(), ..Self::default() }
+        let unheard = store.nodes().map(|node| {
+            let known = node.downtime.iter().map(|it| it.since).chain(node.outdated_since);
+            (known.min().unwrap_or(now), node.id)
+        });
+        let outdated_since = store.nodes().filter_map(|it| Some((it.id, it.outdated_since?))).collect();
+        Self { unheard: unheard.collect(), outdated_since, ..Self::default() }
     }
 
     pub fn record(&mut self, address: (NetworkId, Ipv4Addr), service: ServiceId, version: u64) {
@@ -46,13 +52,33 @@ impl ReleasedAddresses {
         }
     }
 
-    /// Returns whether this is the node's first acknowledgement.
-    pub fn acknowledge(&mut self, node: NodeId, version: u64) -> bool {
-        let is_first = self.acked_versions.insert(node, version).is_none();
-        if is_first {
+    /// Returns whether the node was kept from a task. `is_current` says that no change is left to send to it.
+    pub fn acknowledge(&mut self, node: NodeId, version: u64, is_current: bool) -> bool {
+        if self.acked_versions.insert(node, version).is_none() {
             self.unheard.retain(|it| it.1 != node);
         }
-        is_first
+        let was_outdated = self.outdated_since.contains_key(&node);
+        if was_outdated && is_current {
+            self.outdated_since.remove(&node);
+            self.unproposed.insert(node);
+        }
+        was_outdated
+    }
+
+    pub fn record_outdated(&mut self, node: NodeId, task: &Task) {
+        if self.outdated_since.get(&node).is_none_or(|since| task.created_at < *since) {
+            self.outdated_since.insert(node, task.created_at);
+            self.unproposed.insert(node);
+        }
+    }
+
+    pub fn outdated_actions(&self) -> impl Iterator<Item = Action> {
+        let since = |node| self.outdated_since.get(node).copied();
+        self.unproposed.iter().map(move |node| Action::SetOutdatedSince { node: *node, since: since(node) })
+    }
+
+    pub fn outdated_proposed(&mut self) {
+        self.unproposed.clear();
     }
 
     /// Returns the nodes whose tables are older than the task, unless its service had the address at that time too.
@@ -62,7 +88,7 @@ impl ReleasedAddresses {
         task: &Task,
         store: &Store,
     ) -> Vec<NodeId> {
-        let mut older = self.unheard.iter().take_while(|it| it.0 < task.created_at).peekable();
+        let mut older = self.unheard.iter().take_while(|it| it.0 <= task.created_at).peekable();
         if older.peek().is_none() {
             return Vec::new();
         }
@@ -73,11 +99,7 @@ impl ReleasedAddresses {
             .tasks_of_slot(task.service, task.slot)
             .filter(|it| it.networks.get(&network) == Some(&address));
         let owned_since = same_slot.map(|it| it.created_at).chain(reserver.map(|it| it.created_at)).min();
-        older.filter(|it| owned_since.is_none_or(|since| it.0 < since)).map(|it| it.1).collect()
-    }
-
-    pub fn addresses(&self) -> impl Iterator<Item = (NetworkId, Ipv4Addr)> {
-        self.releases.keys().copied()
+        older.filter(|it| owned_since.is_none_or(|since| it.0 <= since)).map(|it| it.1).collect()
     }
 
     /// Returns those of `nodes` that may still take the address for that of another service than `service`.
@@ -95,7 +117,7 @@ impl ReleasedAddresses {
 
     /// Forgets the releases that all nodes on their network have acknowledged.
     pub fn prune<T>(&mut self, members: &BTreeMap<NetworkId, BTreeMap<NodeId, T>>) {
-        let networks = BTreeSet::from_iter(self.addresses().map(|it| it.0));
+        let networks = BTreeSet::from_iter(self.releases.keys().map(|it| it.0));
         let oldest_version = |network| members.get(&network)?.keys().map(|it| self.acked_version(*it)).min();
         let oldest =
             BTreeMap::from_iter(networks.into_iter().filter_map(|it| Some((it, oldest_version(it)?))));
@@ -105,6 +127,8 @@ impl ReleasedAddresses {
 
     pub fn forget_node(&mut self, node: NodeId) {
         self.acked_versions.remove(&node);
+        self.outdated_since.remove(&node);
+        self.unproposed.remove(&node);
         self.unheard.retain(|it| it.1 != node);
     }
 

@@ -26,7 +26,7 @@ use crate::observed::fleet::Liveness;
 use crate::observed::{ObservedState, raft_membership};
 use crate::orchestrator::ObservedStatus;
 use crate::randomness::IdGenerator;
-use crate::store::{Store, addresses};
+use crate::store::{Action, Store, addresses};
 use crate::views::TableProgress;
 use volume_orders::send_volume_orders;
 
@@ -146,6 +146,14 @@ impl Dispatcher {
 
     pub fn acknowledge_networks(&mut self, node: NodeId, version: TableVersion) {
         self.networks.acknowledge(node, version);
+    }
+
+    pub fn outdated_node_actions(&self) -> impl Iterator<Item = Action> {
+        self.networks.outdated_actions()
+    }
+
+    pub fn outdated_nodes_proposed(&mut self) {
+        self.networks.outdated_proposed();
     }
 
     pub fn acknowledge_routes(&mut self, node: NodeId, applied: RoutesApplied) {

@@ -129,10 +129,7 @@ impl NodeShutdowns {
             let keeps_running = cause.is_some_and(tasks_keep_running);
             let running =
                 if keeps_running { running_tasks_on(observed, node, store) } else { BTreeSet::new() };
-            // A new leader counts its election as a contact with every node.
-            let stored = store.node(node)?.downtime.as_ref().and_then(|it| it.last_contact);
-            let last_contact = cause.map(|_| stored.unwrap_or_else(|| observed.fleet.last_contact(node)));
-            Some(Action::RecordDowntime { node, cause, running, last_contact })
+            Some(Action::RecordDowntime { node, cause, running })
         };
         changed_nodes.filter_map(record_downtime).chain(disks).collect()
     }

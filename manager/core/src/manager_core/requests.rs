@@ -220,6 +220,7 @@ impl ManagerCore {
         let downtime = leader.shutdowns.downtime_actions(&leader.observed, &self.store);
         let mut reported = leader.registrations.description_actions();
         reported.extend(leader.observed.volumes.copy_actions());
+        let outdated = Vec::from_iter(leader.dispatcher.outdated_node_actions());
         let actions = leader.plan_actions(
             &self.store,
             &self.pending_writes.claims,
@@ -237,6 +238,9 @@ impl ManagerCore {
         {
             leader.registrations.descriptions_proposed();
             leader.observed.volumes.clear_copy_actions();
+        }
+        if !outdated.is_empty() && self.propose(outdated).is_ok() {
+            self.leader.iter_mut().for_each(|it| it.dispatcher.outdated_nodes_proposed());
         }
         if actions.is_empty() {
             return;

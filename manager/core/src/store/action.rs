@@ -168,8 +168,10 @@ pub(crate) enum Action {
         node: NodeId,
         cause: Option<DowntimeCause>,
         running: BTreeSet<TaskId>,
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        last_contact: Option<Timestamp>,
+    },
+    SetOutdatedSince {
+        node: NodeId,
+        since: Option<Timestamp>,
     },
     RecordDeadDisk {
         node: NodeId,

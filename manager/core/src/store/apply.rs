@@ -245,8 +245,11 @@ impl Store {
             Action::SetManagerAddress { node, address } => self.set_manager_address(stamp, node, address),
             Action::UnregisterManager { node, raft_id } => self.unregister_manager(stamp, node, raft_id),
             Action::RemoveNode { node } => self.remove_node(stamp, node),
-            Action::RecordDowntime { node, cause, running, last_contact } => {
-                self.record_downtime(stamp, node, cause, running, last_contact)
+            Action::RecordDowntime { node, cause, running } => {
+                self.record_downtime(stamp, node, cause, running)
+            }
+            Action::SetOutdatedSince { node, since } => {
+                self.change_node(node, |it| it.outdated_since = since)
             }
             Action::RecordDeadDisk { node, is_dead } => {
                 self.change_node(node, |it| it.has_dead_disk = is_dead)

@@ -149,8 +149,9 @@ enums! {
         #[since(13, "a new manager address")] SetManagerAddress { node, address },
         UnregisterManager { node, raft_id },
         RemoveNode { node },
-        #[since(3, "node events")] RecordDowntime { node, cause, running, #[since(16, "")] last_contact },
+        #[since(3, "node events")] RecordDowntime { node, cause, running },
         #[since(16, "dead disks")] RecordDeadDisk { node, is_dead },
+        #[since(16, "reused addresses")] SetOutdatedSince { node, since },
         CreateService(service),
         UpdateService(update),
         #[since(13, "--autoscale")] ScaleService { service, base, replicas, reason },
@@ -497,9 +498,10 @@ structs! {
         id, version, created_at, updated_at, spec, engine, index, next_address, manager_address, raft_id,
         #[since(3, "recording why a node is down")] downtime,
         #[since(10, "network encryption keys")] tunnel_keys,
-        #[since(16, "dead disks")] has_dead_disk
+        #[since(16, "dead disks")] has_dead_disk,
+        #[since(16, "reused addresses")] outdated_since
     }
-    Downtime { since, cause, running, #[since(16, "")] last_contact }
+    Downtime { since, cause, running }
     NodeSpec { role, availability, labels }
     EngineDescription {
         hostname, platform, resources, labels, data_address, version,

@@ -77,6 +77,7 @@ pub(crate) fn node(number: u16) -> Node {
         downtime: None,
         tunnel_keys: Vec::new(),
         has_dead_disk: false,
+        outdated_since: None,
     }
 }
 

@@ -35,6 +35,7 @@ fn node(id: u128, role: NodeRole, arch: &str) -> NodeView {
         downtime: None,
         tunnel_keys: Vec::new(),
         has_dead_disk: false,
+        outdated_since: None,
     };
     NodeView {
         health: swarm_manager_core::api::NodeHealth::default(),

@@ -417,8 +417,13 @@ fn a_container_needs_its_port_and_static_address_only_when_it_starts() {
 
 #[test]
 fn a_cut_off_node_is_kept_from_the_addresses_that_it_knows_as_another_services() {
-    for (reuser, changes_leader) in [("new", false), ("old", false), ("new", true)] {
-        let mut world = TestWorld::with_agents(209, if changes_leader { 3 } else { 1 }, 2);
+    // The seconds before each change of leader. The node is marked as down after 30.
+    let changes: [&[u64]; 4] = [&[], &[30, 30], &[0, 0], &[0, 40]];
+    let cases = changes.into_iter().flat_map(|it| [("new", false, it), ("new", true, it)]);
+    for (reuser, is_connected, changes) in
+        cases.chain([("old", false, changes[0]), ("old", true, changes[0])])
+    {
+        let mut world = TestWorld::with_agents(209, 3, 2);
         let id = create_network(&mut world, "small", Some("10.9.0.0/29")).network.id;
         let on_host = |name, replicas, host: usize| {
             let mut spec =
@@ -433,31 +438,45 @@ fn a_cut_off_node_is_kept_from_the_addresses_that_it_knows_as_another_services()
         world.run_for(Duration::from_secs(2));
         let (known, index) =
             (world.agents[1].networks[&id].clone(), world.node(world.agents[1].node).node.index);
-        world.stop_agent(1);
+        world.agents[1].withholds_acks = true;
+        if !is_connected {
+            world.stop_agent(1);
+        }
         world.update(on_host("old", 0, 0).into());
         world.run_for(Duration::from_secs(10));
         // The first two tasks take the addresses that were never used.
         for replicas in [2, 0, 2] {
             world.update(on_host(reuser, replicas, 0).into());
-            // The shorter rounds end before the node is marked as down.
-            world.run_for(Duration::from_secs(if changes_leader { 3 } else { 10 }));
+            world.run_for(Duration::from_secs(if changes.is_empty() { 10 } else { 4 }));
         }
         world.wait_running(reuser, 2);
-        for _ in (0..2).filter(|_| changes_leader) {
-            world.run_for(Duration::from_secs(30));
+        for seconds in changes {
+            world.run_for(Duration::from_secs(*seconds));
             world.change_leader();
             world.run_for(Duration::from_secs(10));
         }
         let mut reused = 0;
         for (address, endpoint) in &world.agents[0].networks[&id].endpoints {
             let is_misled = known.endpoints.get(address).is_some_and(|it| it.service != endpoint.service);
-            assert_eq!(endpoint.outdated_nodes, BTreeSet::from_iter(is_misled.then_some(index)), "{address}");
+            assert_eq!(
+                endpoint.outdated_nodes,
+                BTreeSet::from_iter(is_misled.then_some(index)),
+                "{address}, {is_connected}, {changes:?}"
+            );
             reused += usize::from(is_misled);
         }
         assert_eq!(reused, if reuser == "new" { 2 } else { 0 });
+        world.agents[1].withholds_acks = false;
         world.restart_agent(1);
-        world.run_until("the block is lifted", |world| {
+        let is_open = |world: &TestWorld| {
             world.agents[0].networks[&id].endpoints.values().all(|it| it.outdated_nodes.is_empty())
-        });
+        };
+        world.run_until("the block is lifted", |world| is_open(world));
+        // The node knows these tasks now, so no later leader keeps it from them.
+        world.run_for(Duration::from_secs(2));
+        world.stop_agent(1);
+        world.change_leader();
+        world.run_for(Duration::from_secs(40));
+        assert!(is_open(&world), "{is_connected}, {changes:?}");
     }
 }

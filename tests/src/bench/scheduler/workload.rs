@@ -91,6 +91,7 @@ impl Host {
             downtime: None,
             tunnel_keys: Vec::new(),
             has_dead_disk: false,
+            outdated_since: None,
         })
     }
 }

@@ -402,7 +402,7 @@ fn a_new_leader_restores_the_recorded_downtime_of_nodes() {
     for (number, downtime) in known {
         fleet.add(node(number), at(2 * minute), HEARTBEAT, Duration::ZERO);
         if let Some((cause, since)) = downtime {
-            let downtime = Downtime { since: at(since), cause, running: BTreeSet::new(), last_contact: None };
+            let downtime = Downtime { since: at(since), cause, running: BTreeSet::new() };
             fleet.restore_downtime(node(number), &downtime, at(2 * minute));
         }
     }

@@ -148,9 +148,8 @@ impl Store {
         id: NodeId,
         cause: Option<DowntimeCause>,
         running: BTreeSet<TaskId>,
-        last_contact: Option<swarm_model::Timestamp>,
     ) -> Result {
-        let downtime = cause.map(|cause| Downtime { since: stamp.at, cause, running, last_contact });
+        let downtime = cause.map(|cause| Downtime { since: stamp.at, cause, running });
         self.change_node(id, |node| node.downtime = downtime)
     }
 

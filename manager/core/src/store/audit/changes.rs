@@ -55,6 +55,7 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
         | Action::FinishTask { .. }
         | Action::RecordDowntime { .. }
         | Action::RecordDeadDisk { .. }
+        | Action::SetOutdatedSince { .. }
         | Action::SetDesired { .. }
         | Action::SetUnleased { .. }
         | Action::SetAsleep { .. }

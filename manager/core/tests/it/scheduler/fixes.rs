@@ -87,6 +87,7 @@ impl RandomCluster {
             downtime: None,
             tunnel_keys: Vec::new(),
             has_dead_disk: false,
+            outdated_since: None,
         }
     }
 

@@ -267,6 +267,7 @@ impl SchedulerPair {
             downtime: None,
             tunnel_keys: Vec::new(),
             has_dead_disk: false,
+            outdated_since: None,
         };
         let state = [NodeState::Ready, NodeState::Down, NodeState::Unknown][usize::from(state)];
         let node = Arc::new(node);

@@ -159,6 +159,7 @@ impl Scenario {
             downtime: None,
             tunnel_keys: Vec::new(),
             has_dead_disk: false,
+            outdated_since: None,
         };
         let state = words.state.unwrap_or(NodeState::Ready);
         let status = NodeStatus {
