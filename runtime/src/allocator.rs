@@ -36,6 +36,15 @@ impl Allocator {
         let _ = disable_transparent_huge_pages(true);
         IS_DAEMON.store(true, Ordering::Relaxed);
     }
+
+    /// Returns mimalloc's free pages to the kernel. By itself, it keeps tens of megabytes after a build or a pull.
+    pub fn release_free_memory() {
+        // SAFETY: this is the signature in mimalloc.h. The function is thread-safe and accepts either argument.
+        unsafe extern "C" {
+            safe fn mi_collect(force: bool);
+        }
+        mi_collect(true);
+    }
 }
 
 /// Re-enables transparent huge pages, so that child processes do not inherit the daemon's setting.
@@ -133,6 +142,24 @@ mod tests {
         let maps = "555557a00000-555557a0c000 rw-p 00000000 00:00 0 [heap]\n\
                     555557a0c000-555557a2d000 rw-p 00000000 00:00 0 [heap]\n";
         assert_eq!(find_heap_range(maps), Some((0x5555_57a0_0000, 0x5555_57a2_d000)));
+    }
+
+    #[test]
+    fn freed_pages_return_to_the_kernel() {
+        let resident_pages = || -> usize {
+            fs::read_to_string("/proc/self/statm").unwrap().split(' ').nth(1).unwrap().parse().unwrap()
+        };
+        let layout = Layout::from_size_align(1 << 20, 8).expect("valid");
+        // SAFETY: each block is used within its layout and freed once.
+        let with_blocks = unsafe {
+            let blocks = [(); 64].map(|()| MiMalloc.alloc(layout));
+            blocks.iter().for_each(|block| block.write_bytes(1, layout.size()));
+            let with_blocks = resident_pages();
+            blocks.iter().for_each(|block| MiMalloc.dealloc(*block, layout));
+            with_blocks
+        };
+        Allocator::release_free_memory();
+        assert!(resident_pages() + (32 << 20) / rustix::param::page_size() < with_blocks);
     }
 
     /// Mixes system blocks from before the switch with mimalloc blocks. The global allocator is not affected.

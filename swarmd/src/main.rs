@@ -41,6 +41,7 @@ static ALLOCATOR: Allocator = Allocator;
 
 /// How long the process waits at exit for threads that are still busy.
 const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+const MEMORY_RELEASE_INTERVAL: Duration = Duration::from_secs(10);
 
 fn main() -> ExitCode {
     // This check comes before any thread starts, because the shim must stay single-threaded and small.
@@ -72,6 +73,7 @@ fn main() -> ExitCode {
     }
     log_to_stderr(cli.log_json);
     let outcome = build_runtime().and_then(|runtime| {
+        runtime.spawn(keep_releasing_memory());
         let outcome = match cli.command {
             None => runtime.block_on(daemon::run(cli.node)),
             Some(Command::Dev(args)) => runtime.block_on(dev::run(args)),
@@ -82,6 +84,14 @@ fn main() -> ExitCode {
         outcome
     });
     exit_code(outcome.map(|()| 0))
+}
+
+async fn keep_releasing_memory() {
+    loop {
+        tokio::time::sleep(MEMORY_RELEASE_INTERVAL).await;
+        // The panic hook has already reported any panic.
+        let _ = tokio::task::spawn_blocking(Allocator::release_free_memory).await;
+    }
 }
 
 fn exit_code(outcome: anyhow::Result<i32>) -> ExitCode {

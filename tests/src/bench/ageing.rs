@@ -11,7 +11,7 @@ const NODES: u16 = 2;
 const JOBS: u32 = 10;
 const DEPLOYMENTS_PER_PREVIEW: u32 = 10;
 const STATUS_CALLS: usize = 101;
-/// The time for the retention, and for the removal of the last preview.
+/// The time for the retention, the removal of the last preview, and the daemons to release their free memory.
 const SETTLE_TIME: Duration = Duration::from_secs(15);
 const DOCKERFILE: &str = "FROM busybox:1\nCOPY lock /lock\n\
     RUN head -c 1000000 /dev/urandom >/program; mkdir /modules; for i in $(seq 200); do echo $i >/modules/$i; done\n";
@@ -109,6 +109,7 @@ fn measure(cluster: &Cluster) -> anyhow::Result<Vec<(String, f64)>> {
         started.elapsed()
     });
     times.sort();
+    std::thread::sleep(SETTLE_TIME);
     let mut values = vec![("status, ms".to_owned(), times[STATUS_CALLS / 2].as_secs_f64() * 1e3)];
     for node in 1..=NODES {
         let (disk, memory) = (
