@@ -19,8 +19,8 @@ use directory::ClusterDirs;
 use nodes::NodeProcesses;
 use port_proxy::PortProxy;
 
-/// How long the nodes may take to remove their containers at shutdown.
-const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long the nodes may take to remove their containers and images at shutdown. It exceeds their own limit.
+const STOP_TIMEOUT: Duration = Duration::from_secs(70);
 
 /// Runs the cluster until a signal arrives. Fails, leaving nothing behind, if the user is not root, a cluster with that
 /// name is already running, or a node does not start.
