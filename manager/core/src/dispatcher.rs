@@ -20,6 +20,7 @@ mod route_backends;
 mod routes;
 #[cfg(test)]
 mod routes_tests;
+mod task_specs;
 #[cfg(test)]
 mod tests;
 mod versioned_table;

@@ -12,6 +12,7 @@ use swarm_model::{
 };
 
 use super::image_pulls::ImagePulls;
+use super::task_specs::TaskSpecs;
 use super::writable_layers::keeps_writable_layer;
 use super::{DrainGates, route_backends};
 use crate::interface::{Effect, SessionId};
@@ -34,8 +35,7 @@ pub(crate) struct Assignments {
     agent_tables: BTreeMap<NodeId, AgentAssignments>,
     /// The agents with unsent changes.
     dirty_nodes: BTreeSet<NodeId>,
-    /// The task specs that are sent to agents, shared by all tasks of a revision.
-    specs: BTreeMap<(ServiceId, u64), Arc<TaskSpec>>,
+    specs: TaskSpecs,
     pub image_pulls: ImagePulls,
     /// The services that sleep while they are idle.
     pub sleeping_candidates: BTreeSet<ServiceId>,
@@ -48,7 +48,7 @@ impl Assignments {
             last_version: 0,
             agent_tables: BTreeMap::new(),
             dirty_nodes: BTreeSet::new(),
-            specs: BTreeMap::new(),
+            specs: TaskSpecs::default(),
             image_pulls: ImagePulls::default(),
             sleeping_candidates: BTreeSet::new(),
         }
@@ -94,11 +94,7 @@ impl Assignments {
     }
 
     pub fn forget_service(&mut self, service: ServiceId) {
-        let revisions: Vec<_> =
-            self.specs.range((service, 0)..=(service, u64::MAX)).map(|(key, _)| *key).collect();
-        for key in revisions {
-            self.specs.remove(&key);
-        }
+        self.specs.forget_service(service);
     }
 
     pub fn flush(&mut self, store: &Store, gates: &DrainGates, effects: &mut Vec<Effect>) {
@@ -152,14 +148,7 @@ impl Assignments {
         let task = store.task(task).filter(|task| task.node == Some(node))?;
         let desired = desired_state_to_send(task, gates)?;
         let service = &store.service_record(task.service)?.service;
-        let spec = match self.specs.get(&(service.id, task.revision)) {
-            Some(spec) => spec.clone(),
-            None => {
-                let spec = Arc::new(service.task_spec(task.revision)?.clone());
-                self.specs.insert((service.id, task.revision), spec.clone());
-                spec
-            }
-        };
+        let spec = self.specs.get(service, task.revision)?;
         let spec = store.with_fallback_files(&spec, node).map_or(spec, Arc::new);
         // A sidecar has the addresses of its primary task.
         let address_owner = task.network_of.and_then(|primary| store.task(primary)).unwrap_or(task);
