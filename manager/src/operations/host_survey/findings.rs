@@ -32,6 +32,20 @@ impl HostMount<'_> {
     }
 }
 
+/// A node, its numbers of written, non-empty and existing paths, and whether it is active.
+type PathCounts = (NodeId, [usize; 3], bool);
+
+/// Empty paths attract no service to an inactive node. But the result is kept after that node returns, so it has the
+/// node if its paths are as good as those of the best node.
+fn best_nodes(nodes: &[PathCounts]) -> Option<BTreeSet<NodeId>> {
+    let score = |&(_, [written, filled, existing], is_active): &PathCounts| {
+        (written, filled, if is_active { existing } else { 0 })
+    };
+    let best = nodes.iter().max_by_key(|it| score(it))?;
+    let chosen = nodes.iter().filter(|it| score(it) == score(best) || it.1 == best.1).map(|it| it.0);
+    Some(BTreeSet::from_iter(chosen)).filter(|it| it.len() < nodes.len())
+}
+
 #[derive(Default)]
 pub struct Findings(pub Vec<(Arc<Node>, HostSurvey)>);
 
@@ -47,13 +61,10 @@ impl Findings {
             };
             let is_active = node.spec.availability == Availability::Active;
             let written = found().filter(|(mount, has_data)| *has_data && !mount.read_only).count();
-            (written, found().filter(|it| it.1).count(), found().filter(|_| is_active).count())
+            (node.id, [written, found().filter(|it| it.1).count(), found().count()], is_active)
         };
         let first = mounts.iter().find(|it| it.node.is_none())?;
-        let eligible = || self.0.iter().filter(|it| first.may_be_on(&it.0));
-        let best = eligible().map(score).max()?;
-        let nodes = eligible().filter(|it| score(it) == best).map(|it| it.0.id).collect();
-        eligible().any(|it| score(it) < best).then_some(nodes)
+        best_nodes(&Vec::from_iter(self.0.iter().filter(|it| first.may_be_on(&it.0)).map(score)))
     }
 
     /// Fails for a second instance of a program on its data. Other sharing may be intended, and gets a warning.
@@ -111,5 +122,20 @@ impl Findings {
             ))
         };
         self.0.iter().filter_map(warn).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_is_not_excluded_for_being_inactive_at_the_first_deployment() {
+        let [a, b, c] = [1, 2, 3].map(NodeId::from_u128);
+        let (full, empty, none) = ([0, 1, 1], [0, 0, 1], [0; 3]);
+        assert_eq!(best_nodes(&[(a, full, true), (b, full, false)]), None);
+        assert_eq!(best_nodes(&[(a, full, true), (b, full, false), (c, none, true)]), Some([a, b].into()));
+        assert_eq!(best_nodes(&[(a, none, true), (b, empty, false)]), None);
+        assert_eq!(best_nodes(&[(a, empty, true), (b, full, false)]), Some([b].into()));
     }
 }
