@@ -207,3 +207,25 @@ fn new_data_goes_to_the_node_with_its_paths_or_else_to_the_home_node() {
         }
     }
 }
+
+#[test]
+fn replicas_that_prefer_some_nodes_are_not_rebalanced_for_ever() {
+    for (with_path, has_home) in (0..=3).flat_map(|it| [(it, false), (it, true)]) {
+        let mut world = TestWorld::with_agents(with_path as u64, 1, 3);
+        let nodes = Vec::from_iter(world.agents.iter().map(|it| it.node));
+        let mut web = specs::service("web", 5);
+        let gateway = swarm_model::ContainerSpec::HOST_GATEWAY.to_owned();
+        web.task.container.hosts.extend([("host".to_owned(), gateway)]);
+        let mut request = deploy_request(&shop(&[web]));
+        request.client.project.home_node = has_home.then_some(nodes[0]);
+        let paths = swarm_model::PathNodes { nodes: nodes[..with_path].iter().copied().collect() };
+        request.client.project.path_nodes.extend((with_path > 0).then(|| ("web".to_owned(), paths)));
+        world.command(request).unwrap();
+        world.wait_running("web", 5);
+        let mut tasks_later = || {
+            run_reporting(&mut world, 60);
+            BTreeSet::from_iter(world.running("web").iter().map(|it| it.task.id))
+        };
+        assert_eq!(tasks_later(), tasks_later(), "{with_path} nodes with the path, home: {has_home}");
+    }
+}

@@ -10,6 +10,7 @@ use swarm_model::{
 
 use super::allocate::{AddressShortage, TaskLocations};
 use super::outdated_volumes::outdated_data_reason;
+use super::stack_data::node_with_paths;
 use super::{PlanDraft, Planner};
 use crate::orchestrator::is_equivalent;
 use crate::placement::{host_ports, placement_request, with_group_constraints};
@@ -179,7 +180,7 @@ impl Planner {
         draft: &mut PlanDraft<'_>,
     ) -> PlacementPlan {
         request.required_node =
-            request.required_node.or_else(|| draft.node_with_paths(spec, &request, &self.state));
+            request.required_node.or_else(|| node_with_paths(draft.store, spec, &request, &self.state));
         if home == VolumeLocation::Undecided && request.required_node.is_none() {
             request.required_node = draft.preferred_data_node(spec, &request, &self.state);
         }

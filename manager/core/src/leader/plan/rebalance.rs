@@ -11,6 +11,7 @@ use std::time::Duration;
 use swarm_model::{ServiceId, Task, TaskId, TaskState, Timestamp};
 
 use super::Planner;
+use super::stack_data::node_with_paths;
 use crate::observed::ObservedState;
 use crate::orchestrator;
 use crate::placement::{can_move, host_ports, placement_request};
@@ -100,6 +101,13 @@ impl Planner {
         let ports = host_ports(service, service.revision);
         let request = placement_request(store, service, service.revision, &ports, None, &[])?;
         let node = self.state.scheduler.crowded_node(now, &request)?;
+        // The replacement goes to the preferred node, not to the emptiest one.
+        let count =
+            |node| store.tasks_of_service(id).filter(|it| it.node == Some(node) && it.is_live()).count();
+        let preferred = node_with_paths(store, &service.spec, &request, &self.state);
+        if preferred.is_some_and(|it| count(it) + 2 > count(node)) {
+            return None;
+        }
         let runs = |task: &&Task| {
             task.service == id
                 && observed.tasks.state(task.id) == Some(TaskState::Running)

@@ -9,6 +9,42 @@ use crate::placement::{PlanState, StackVolumeCounts};
 use crate::scheduler::PlacementRequest;
 use crate::store::{Store, VolumeLocation, stack_of};
 
+/// Returns the node that has the service's host paths, or else the home node for its new data.
+pub(super) fn node_with_paths(
+    store: &Store,
+    spec: &ServiceSpec,
+    request: &PlacementRequest<'_>,
+    plan: &PlanState,
+) -> Option<NodeId> {
+    let placement = &spec.task.placement;
+    let (nodes, home) = (store.path_nodes(spec), store.home_node(spec));
+    let service = store.service(request.service).filter(|_| home.is_some() || !nodes.is_empty())?;
+    let must_spread = !request.host_ports.is_empty()
+        || !placement.preferences.is_empty()
+        || placement.max_replicas_per_node.is_some();
+    if must_spread && service.replicas() > 1 {
+        return None;
+    }
+    let has_new_data = spec.keeps_data() && service.data.is_empty();
+    let fits = |id: &NodeId| {
+        let mut of_group = placement.group.iter().flat_map(|group| store.group_constraints(group));
+        plan.scheduler.fits_soon_on(*id, request)
+            && store.node(*id).is_some_and(|node| of_group.all(|it| it.matches(node)))
+    };
+    let home = home.filter(fits);
+    if !nodes.is_empty() {
+        let fitting = || nodes.iter().copied().filter(fits);
+        let best =
+            home.filter(|it| nodes.contains(it)).or_else(|| plan.scheduler.best_of(fitting(), request));
+        // A writer waits for the node with its data. On another node it would start empty.
+        return best.or_else(|| fitting().next()).or(nodes.first().copied().filter(|_| has_new_data));
+    }
+    let is_new = store.tasks_of_service(service.id).all(|it| it.node.is_none());
+    let is_undecided = store.volume_location(spec) == VolumeLocation::Undecided;
+    let uses_host = placement.group.is_some() || !request.host_ports.is_empty();
+    home.filter(|_| spec.needs_its_host() || has_new_data || is_undecided || is_new && uses_host)
+}
+
 impl PlanDraft<'_> {
     /// Returns the preferred node for a task whose volumes have no node yet, or `None` to let the scheduler choose.
     pub(super) fn preferred_data_node(
@@ -46,42 +82,6 @@ impl PlanDraft<'_> {
         let nodes = store.nodes().map(|node| &**node);
         let nodes = nodes.filter(|node| constraints.iter().all(|it| it.matches(node))).filter(fits);
         plan.scheduler.best_of(nodes.map(|node| node.id), request)
-    }
-
-    /// Returns the node that has the service's host paths, or else the home node for its new data.
-    pub(super) fn node_with_paths(
-        &self,
-        spec: &ServiceSpec,
-        request: &PlacementRequest<'_>,
-        plan: &PlanState,
-    ) -> Option<NodeId> {
-        let (store, placement) = (self.store, &spec.task.placement);
-        let (nodes, home) = (store.path_nodes(spec), store.home_node(spec));
-        let service = store.service(request.service).filter(|_| home.is_some() || !nodes.is_empty())?;
-        let must_spread = !request.host_ports.is_empty()
-            || !placement.preferences.is_empty()
-            || placement.max_replicas_per_node.is_some();
-        if must_spread && service.replicas() > 1 {
-            return None;
-        }
-        let has_new_data = spec.keeps_data() && service.data.is_empty();
-        let fits = |id: &NodeId| {
-            let mut of_group = placement.group.iter().flat_map(|group| store.group_constraints(group));
-            plan.scheduler.fits_soon_on(*id, request)
-                && store.node(*id).is_some_and(|node| of_group.all(|it| it.matches(node)))
-        };
-        let home = home.filter(fits);
-        if !nodes.is_empty() {
-            let fitting = || nodes.iter().copied().filter(fits);
-            let best =
-                home.filter(|it| nodes.contains(it)).or_else(|| plan.scheduler.best_of(fitting(), request));
-            // A writer waits for the node with its data. On another node it would start empty.
-            return best.or_else(|| fitting().next()).or(nodes.first().copied().filter(|_| has_new_data));
-        }
-        let is_new = store.tasks_of_service(service.id).all(|it| it.node.is_none());
-        let is_undecided = store.volume_location(spec) == VolumeLocation::Undecided;
-        let uses_host = placement.group.is_some() || !request.host_ports.is_empty();
-        home.filter(|_| spec.needs_its_host() || has_new_data || is_undecided || is_new && uses_host)
     }
 
     pub(super) fn add_stack_data(&mut self, spec: &ServiceSpec, node: NodeId) {
