@@ -54,7 +54,9 @@ impl ServiceProgress {
             let is_unstartable = last.status.as_ref().is_some_and(|status| status.is_unstartable)
                 && last.revision == self.service.revision
                 && task.state() != v1::TaskState::Starting;
-            (is_looping || is_permanent || is_unstartable).then(|| {
+            // The managers may be about to replace an older task that has stopped, e.g. after `start`.
+            let is_current = is_new(task) || task.is_live();
+            (is_permanent || is_current && (is_looping || is_unstartable)).then(|| {
                 format!("{}.{} terminated {times}, last reason: {cause}", task.service_name, task.slot)
             })
         })

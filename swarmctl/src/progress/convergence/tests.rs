@@ -79,6 +79,36 @@ fn existing_tasks_are_not_monitored_again() {
     assert_eq!(fixture.verdict(Duration::ZERO), GoalStatus::Reached);
 }
 
+#[test]
+fn crashes_before_a_stop_do_not_fail_the_next_start() {
+    use v1::TaskState::{Failed, Shutdown, Starting};
+    type History = fn(&mut v1::Task);
+    let histories: [History; 3] = [
+        |task| task.restarts = 3,
+        |task| {
+            let restarts = v1::ContainerRestarts { count: 3, short_runs: 3, ..Default::default() };
+            task.status.get_or_insert_default().restarts = Some(restarts);
+        },
+        |task| task.status.get_or_insert_default().is_unstartable = true,
+    ];
+    for (at, history) in histories.into_iter().enumerate() {
+        for state in [Starting, Shutdown, Failed] {
+            let mut fixture = Fixture::new(1).task(1, state, "", 0);
+            fixture.0.service.meta = Some(v1::Meta { updated_at: 9, ..Default::default() });
+            for task in fixture.0.tasks.values_mut() {
+                task.set_desired(v1::DesiredState::Shutdown);
+                history(task);
+            }
+            assert_eq!(fixture.verdict(Duration::ZERO), GoalStatus::InProgress, "{at} {state:?}");
+            // A failed task that the managers do not replace still ends the wait.
+            let has_failed = matches!(fixture.verdict(Duration::from_secs(2)), GoalStatus::Failed(_));
+            assert_eq!(has_failed, state == Failed, "{at} {state:?}");
+            let fixture = fixture.task(1, Starting, "", 3);
+            assert!(matches!(fixture.verdict(Duration::ZERO), GoalStatus::Failed(_)), "{at} {state:?}");
+        }
+    }
+}
+
 /// Regression test: `service scale` must not wait for a removed slot.
 #[test]
 fn slots_may_have_any_numbers() {
