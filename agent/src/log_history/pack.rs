@@ -3,14 +3,58 @@
 //! Each segment follows a skippable zstd frame with its name and size, so `zstdcat` prints the lines of a whole pack.
 //! Only the process that created a pack appends to it, and only the last segment can be incomplete.
 
-use std::fs::File;
-use std::io::{self, BufReader, Read};
+use std::collections::BTreeMap;
+use std::fs::{File, OpenOptions};
+use std::io::{self, BufReader, Read, Write};
 use std::ops::Range;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 pub const NAME_PREFIX: &str = "pack.";
 const SKIPPABLE_FRAME_MAGIC: [u8; 4] = 0x184D_2A50_u32.to_le_bytes();
 const MAX_HEADER_BYTES: usize = 255;
+/// A pack is deleted as a whole, so it takes only so many segments, and only for so long.
+const MAX_SEGMENTS: u32 = 256;
+const MAX_SPAN: Duration = Duration::from_secs(3_600);
+
+/// The packs that take further segments, by directory.
+#[derive(Default)]
+pub struct OpenPacks(Mutex<BTreeMap<PathBuf, OpenPack>>);
+
+struct OpenPack {
+    path: PathBuf,
+    segments: u32,
+    created_at: Instant,
+}
+
+impl OpenPacks {
+    /// Appends `entry` to the directory's open pack. If it has none, calls `create` with a new pack's name and content.
+    pub fn add(
+        &self,
+        directory: &Path,
+        entry: &[u8],
+        create: impl FnOnce(&str, &[u8]) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let mut packs = self.0.lock();
+        packs.retain(|_, it| it.segments < MAX_SEGMENTS && it.created_at.elapsed() < MAX_SPAN);
+        // The pack may have been evicted. After a failed write, it stays closed.
+        if let Some(pack) = packs.remove(directory)
+            && let Ok(mut file) = OpenOptions::new().append(true).open(&pack.path)
+        {
+            file.write_all(entry)?;
+            packs.insert(directory.to_owned(), OpenPack { segments: pack.segments + 1, ..pack });
+            drop(packs);
+            return file.sync_data();
+        }
+        let name = format!("{NAME_PREFIX}{:016x}.zst", rand::random::<u64>());
+        create(&name, entry)?;
+        let pack = OpenPack { path: directory.join(name), segments: 1, created_at: Instant::now() };
+        packs.insert(directory.to_owned(), pack);
+        Ok(())
+    }
+}
 
 /// Returns the bytes to append for a segment.
 pub fn encode(name: &str, compressed: &[u8]) -> Vec<u8> {

@@ -1,13 +1,11 @@
 //! Writes, lists and deletes the compressed files of the history.
 
-use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, DirEntry, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use swarm_errors::ignore_not_found;
@@ -22,9 +20,6 @@ const COMPRESSION_LEVEL: i32 = 1;
 const MIN_SEGMENT_BYTES: u64 = 16 << 10;
 /// A service with this many files gets its further small segments in packs.
 const MAX_FILES_BEFORE_PACKING: usize = 16;
-/// A pack is deleted as a whole, so it takes only so many segments, and only for so long.
-const MAX_PACKED_SEGMENTS: u32 = 256;
-const MAX_PACK_SPAN: Duration = Duration::from_secs(3_600);
 const MAX_NAME_BYTES: usize = 127;
 const TEMPORARY_PREFIX: &str = ".new-";
 const ACCESS_SOURCE: &str = "access";
@@ -111,14 +106,7 @@ pub struct SegmentStore {
     used_bytes: AtomicU64,
     /// Keeps an empty directory from being removed just before a segment is moved into it.
     directory_lock: Mutex<()>,
-    /// The packs that take further segments, by directory.
-    open_packs: Mutex<BTreeMap<PathBuf, OpenPack>>,
-}
-
-struct OpenPack {
-    path: PathBuf,
-    segments: u32,
-    created_at: Instant,
+    open_packs: pack::OpenPacks,
 }
 
 impl SegmentStore {
@@ -163,7 +151,12 @@ impl SegmentStore {
             if origin.task.is_some() && bytes < MIN_SEGMENT_BYTES && has_many_files(&directory) {
                 let mut compressed = vec![0; bytes as usize];
                 file.read_exact_at(&mut compressed, 0)?;
-                self.add_to_pack(directory, &pack::encode(&name, &compressed), (&file, &temporary))?;
+                let create = |pack_name: &str, entry: &[u8]| {
+                    file.write_all_at(entry, 0)?;
+                    self.publish((&file, &temporary), &directory, pack_name)
+                };
+                self.open_packs.add(&directory, &pack::encode(&name, &compressed), create)?;
+                ignore_not_found(fs::remove_file(&temporary))?;
             } else {
                 self.publish((&file, &temporary), &directory, &name)?;
             }
@@ -180,32 +173,6 @@ impl SegmentStore {
         let _lock = self.directory_lock.lock();
         create_directory(directory)?;
         fs::rename(temporary, directory.join(name))
-    }
-
-    /// Appends to the directory's open pack, or turns the temporary file into a new one.
-    fn add_to_pack(
-        &self,
-        directory: PathBuf,
-        entry: &[u8],
-        (file, temporary): (&File, &Path),
-    ) -> io::Result<()> {
-        let mut packs = self.open_packs.lock();
-        packs.retain(|_, it| it.segments < MAX_PACKED_SEGMENTS && it.created_at.elapsed() < MAX_PACK_SPAN);
-        // The pack may have been evicted. After a failed write, it stays closed.
-        if let Some(pack) = packs.remove(&directory)
-            && let Ok(mut appended) = OpenOptions::new().append(true).open(&pack.path)
-        {
-            appended.write_all(entry)?;
-            packs.insert(directory, OpenPack { segments: pack.segments + 1, ..pack });
-            drop(packs);
-            return appended.sync_data().and_then(|()| fs::remove_file(temporary));
-        }
-        let name = format!("{}{:016x}.zst", pack::NAME_PREFIX, rand::random::<u64>());
-        file.write_all_at(entry, 0)?;
-        self.publish((file, temporary), &directory, &name)?;
-        let pack = OpenPack { path: directory.join(name), segments: 1, created_at: Instant::now() };
-        packs.insert(directory, pack);
-        Ok(())
     }
 
     /// Lists the segments of the services for which `is_selected(service, stack)` is true.

@@ -275,6 +275,16 @@ fn many_short_logs_share_few_files_and_survive_a_torn_write() {
 }
 
 #[test]
+fn stored_packs_are_read() {
+    let node = TestNode::new();
+    let directory = node.history.store.directory.join("job@shop");
+    fs::create_dir_all(&directory).unwrap();
+    let pack = include_bytes!("../../../tests/stored/data/samples/log-pack.zst");
+    append(&directory.join("pack.0000000000000001.zst"), pack);
+    assert_eq!(node.find("job", ""), ["first", "second"]);
+}
+
+#[test]
 fn preloaded_segments_keep_their_lines_and_order() {
     let (mut node, mut written) = (TestNode::new(), Vec::new());
     for (id, files) in [(1, 1), (2, 4), (3, 2)] {
