@@ -238,9 +238,12 @@ fn check_new_option_rejected(cluster: &Cluster) -> anyhow::Result<()> {
 /// addresses.
 fn check_new_client(cluster: &Cluster) -> anyhow::Result<()> {
     let loopback = ["service", "create", "--name=local", "--publish=127.0.0.1:9000:80", "--detach", "demo:1"];
-    for command in [&loopback[..], &["stop", SERVICE]] {
+    for (command, message) in [
+        (&loopback[..], "that the managers do not support"),
+        (&["stop", SERVICE], "the managers do not support stopped services"),
+    ] {
         let output = cluster.ctl(command);
-        let is_rejected = output.code == 1 && output.stderr.contains("that the managers do not support");
+        let is_rejected = output.code == 1 && output.stderr.contains(message);
         ensure!(is_rejected, "{command:?} with older managers: {output:?}");
     }
     Ok(())
