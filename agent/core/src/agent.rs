@@ -4,6 +4,7 @@
 //! in this order: disk writes, operations on the node, and messages to the manager.
 
 mod backends;
+mod catch_up;
 mod files;
 mod health;
 mod held_exits;
@@ -85,6 +86,8 @@ pub struct AgentCore {
     dirty_tasks: BTreeSet<TaskId>,
     /// Tasks that wait for a local task to release a port or address, or for a secret or network to arrive.
     blocked_tasks: BTreeSet<TaskId>,
+    /// Tasks whose stop waits for the tables of a new session.
+    held_stops: BTreeSet<TaskId>,
     files: ReceivedFiles,
     /// Tasks whose secrets or configs may have changed.
     tasks_with_stale_files: BTreeSet<TaskId>,
@@ -140,6 +143,7 @@ impl AgentCore {
             remove_queue: OperationQueue::new(config.parallelism.remove),
             dirty_tasks: BTreeSet::new(),
             blocked_tasks: BTreeSet::new(),
+            held_stops: BTreeSet::new(),
             files: ReceivedFiles::default(),
             tasks_with_stale_files: BTreeSet::new(),
             unsaved_tasks: BTreeSet::new(),
@@ -258,6 +262,7 @@ impl AgentCore {
         while let Some(timer) = self.timers.pop_due(now) {
             self.handle_timer(now, timer, effects);
         }
+        self.release_held_stops();
         self.backends.is_stale |= !self.dirty_tasks.is_empty();
         self.step_dirty_tasks(now);
         self.reconcile_volumes(now);
@@ -302,8 +307,8 @@ impl AgentCore {
             Timer::RetryNetworks => self.networks.retry_rejected(),
             Timer::ProbeHosts => self.probe_hosts(),
             Timer::PollBackends => self.poll_backends(),
-            // No action is needed: `wake_up` reconciles the volumes and networks after handling the timers.
-            Timer::RetryVolumes | Timer::BatchBackends => {}
+            // No action is needed: `wake_up` reconciles the volumes, networks and stops after handling the timers.
+            Timer::RetryVolumes | Timer::BatchBackends | Timer::CatchUp => {}
             Timer::OpenNetwork => self.open_network(),
             Timer::CollectGarbage => self.collect_garbage(now),
             Timer::Shutdown => self.on_shutdown_timeout(now),

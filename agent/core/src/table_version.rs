@@ -20,6 +20,8 @@ pub(crate) struct VersionTracker {
     version: Option<TableVersion>,
     /// Whether the full table was requested and has not arrived yet.
     awaits_full_table: bool,
+    /// Whether the local table was received in the latest session.
+    is_from_session: bool,
 }
 
 impl VersionTracker {
@@ -33,7 +35,7 @@ impl VersionTracker {
         let verdict = self.classify(epoch, base, version);
         match verdict {
             UpdateVerdict::Replace | UpdateVerdict::ApplyDelta => {
-                *self = Self { version: Some(version), awaits_full_table: false }
+                *self = Self { version: Some(version), awaits_full_table: false, is_from_session: true }
             }
             UpdateVerdict::Gap => self.awaits_full_table = true,
             UpdateVerdict::FromDeposedLeader | UpdateVerdict::Stale => {}
@@ -58,9 +60,13 @@ impl VersionTracker {
         self.version
     }
 
+    pub fn is_from_session(&self) -> bool {
+        self.is_from_session
+    }
+
     /// Forgets a pending request for the full table, because a new session will not respond to it.
     pub fn reset_for_new_session(&mut self) {
-        self.awaits_full_table = false;
+        (self.awaits_full_table, self.is_from_session) = (false, false);
     }
 }
 

@@ -27,6 +27,8 @@ pub(crate) enum Timer {
     /// The grace period of a stopping task is over.
     Kill(TaskId),
     Remove(TaskId),
+    /// Stop tasks even if the tables of the new session are not in the kernel yet.
+    CatchUp,
     RetryMesh,
     /// Retry the networks that the kernel rejected.
     RetryNetworks,

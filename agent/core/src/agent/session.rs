@@ -225,6 +225,7 @@ impl AgentCore {
         self.mesh.table.reset_for_new_session();
         self.networks.table.reset_for_new_session();
         self.routes.table.reset_for_new_session();
+        self.start_catch_up(now);
         self.files = ReceivedFiles::default();
         self.volumes.session_changed();
         self.set_shutdown_deadline(now);

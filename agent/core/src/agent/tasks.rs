@@ -167,7 +167,7 @@ impl AgentCore {
                 ),
                 None => self.queue_start(task),
             },
-            NextStep::Stop => self.stop_task(now, task),
+            NextStep::Stop => self.stop_or_hold(now, task),
             NextStep::EndUnstarted => {
                 entry.phase = TaskPhase::Ended;
                 self.dirty_tasks.insert(task);

@@ -249,3 +249,61 @@ fn without_a_manager_a_node_excludes_unresponsive_hosts() {
         ",
     );
 }
+
+#[test]
+fn a_returning_node_stops_a_replaced_task_after_its_published_port_has_dropped_it() {
+    let returns = "
+        > found a running
+        connect m2:1
+        open network 1
+        > open
+        register a=running
+        > welcome
+        > full 2.1 a=shutdown:ingress
+        write node epoch=2
+        write a=shutdown";
+    let programs = "
+        > mesh 2.1
+        > network-opened
+        program mesh
+        > mesh-programmed
+        send mesh-applied 2.1";
+    for steps in [programs, "> wait 2999\nsend heartbeat\n> wait 1"] {
+        with_task(":ingress", &format!("{returns}\n{steps}\nwrite a=shutdown\nstop a"));
+    }
+}
+
+#[test]
+fn a_returning_node_stops_a_replaced_task_after_its_networks_have_dropped_it() {
+    connected(
+        "
+        > networks 1.1 1
+        write network app
+        program 1 networks 10.128.4.1
+        > networks-programmed
+        send networks-applied 1.1
+        > delta 1.1 1.2 a=running:network
+        write a=running
+        prepare a
+        > prepared a
+        start a
+        > started a
+        send a=running
+        > closed
+        > wait 50
+        connect m2:1
+        > open
+        register a=running
+        > welcome
+        > full 1.3 a=shutdown:network
+        write a=shutdown
+        > networks 1.2 2
+        write network app
+        program 1 networks 10.128.4.2
+        > networks-programmed
+        send networks-applied 1.2
+        write a=shutdown
+        stop a
+        ",
+    );
+}

@@ -68,8 +68,14 @@ fn a_container_restarts_if_the_open_session_turns_out_to_be_dead() {
         > full 1.3 a=shutdown:service b=running:data
         write a=shutdown
         write b=running
-        stop a
         prepare b
+        > networks 1.2
+        write network app
+        program 1 networks
+        > networks-programmed
+        send networks-applied 1.2
+        write a=shutdown
+        stop a
         > prepared b
         > exited a 143
         write a=shutdown ended=shutdown

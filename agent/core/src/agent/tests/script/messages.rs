@@ -89,6 +89,10 @@ pub(super) fn assignments(base: Option<&str>, to: &str, words: &[&str]) -> Manag
             }
             Some(kind @ ("in-place" | "fenced")) => restart_in_place(&mut assignment, kind == "fenced"),
             Some("beside-a") => (assignment.network_of, assignment.slot) = (Some(task("a")), 2),
+            Some("ingress") => {
+                assignment.ports =
+                    vec![PortSpec { mode: PortMode::Ingress, protocol: Protocol::Udp, ..host_port("80") }]
+            }
             Some(port) => assignment.ports = vec![host_port(port)],
         }
         assignment
