@@ -96,7 +96,7 @@ impl Network {
         }
     }
 
-    /// Returns the arrival time of a message between two managers. Messages arrive in the order of sending.
+    /// Returns the arrival time of a message between two managers or within a host. Messages arrive in the order of sending.
     pub fn arrival_time(&mut self, from: usize, to: usize, now: Timestamp) -> Timestamp {
         let at = now + self.latency();
         let free = self.busy_until.entry((from, to)).or_default();

@@ -45,9 +45,11 @@ impl World {
         None
     }
 
+    /// The shell posts its events to one queue, so a copy's older snapshot is never reported after a newer one.
     fn schedule_agent_event(&mut self, host: usize, event: Event) {
-        let (incarnation, after) = (self.hosts[host].incarnation, self.network.latency());
-        self.schedule(after, SimEvent::HostEvent { host, incarnation, event });
+        let (incarnation, at) =
+            (self.hosts[host].incarnation, self.network.arrival_time(host, host, self.now));
+        self.schedule_at(at, SimEvent::HostEvent { host, incarnation, event });
     }
 
     fn report_copy_state(&mut self, host: usize, key: MoveKey, state: MoveState) {
