@@ -267,9 +267,34 @@ pub(crate) fn ensure(holds: bool, message: impl FnOnce() -> String) -> Checked {
 
 #[cfg(test)]
 mod tests {
+    use super::{Shape, SimRng, SiteEvent};
+
     /// `sim` runs one rollout for each of its seeds. `ROLLOUT_SEEDS` sets the range here.
     #[test]
     fn generated_rollouts_keep_their_promises() {
         crate::assert_seeds_hold("ROLLOUT_SEEDS", super::run);
+    }
+
+    /// Checks the event too, so that a change of the generator cannot empty the test.
+    fn assert_holds(seed: u64, event: SiteEvent) {
+        assert_eq!(Shape::draw(&SimRng::new(seed, "rollout")).event, event);
+        assert_eq!(super::run(seed, false).violation.map(|it| it.text), None);
+    }
+
+    #[test]
+    fn a_rebuilt_front_end_is_not_blamed_for_a_maintenance_page_behind_it() {
+        for seed in [500_054, 500_662, 503_548] {
+            assert_holds(seed, SiteEvent::MaintenancePage);
+        }
+    }
+
+    #[test]
+    fn the_rollback_of_a_loopback_listener_waits_for_the_earlier_ports() {
+        assert_holds(500_276, SiteEvent::LoopbackRelease);
+    }
+
+    #[test]
+    fn a_rollback_succeeds_under_a_new_leader_whose_clock_is_behind() {
+        assert_holds(503_393, SiteEvent::BadRelease);
     }
 }

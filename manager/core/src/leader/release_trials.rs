@@ -90,6 +90,8 @@ struct Site<'s, 'o> {
     observed: &'o ObservedState,
     store: &'s Store,
     now: Timestamp,
+    /// The start of the deployment.
+    since: Timestamp,
     /// Each service with routes, and the services behind it.
     paths: Vec<(&'s Service, Vec<&'s Service>)>,
     is_migrating: bool,
@@ -118,7 +120,12 @@ impl<'s, 'o> Site<'s, 'o> {
         let is_settled =
             paths.iter().flat_map(|(_, behind)| behind).all(|it| is_settled(it, since, observed, store))
                 && !observed.has_stopped_server(any, since, store);
-        Self { observed, store, now, paths, is_migrating, is_settled }
+        Self { observed, store, now, since, paths, is_migrating, is_settled }
+    }
+
+    fn has_updated_backend(&self, front: &Service) -> bool {
+        let mut behind = self.paths.iter().filter(|(it, _)| it.id == front.id).flat_map(|(_, behind)| behind);
+        behind.any(|it| it.id != front.id && it.update.as_ref().is_some_and(|it| it.started_at >= self.since))
     }
 
     /// Continues or starts the trial of an update. Returns `None` if no route leads to the service.
@@ -166,6 +173,7 @@ impl<'s, 'o> Site<'s, 'o> {
             [update.second_try, stack.and_then(|it| it.second_try)].contains(&Some(SecondTry::Started));
         (trial.is_migrating, trial.is_site_settled) =
             (self.is_migrating && !is_overdue, self.is_settled || is_overdue);
+        trial.has_updated_backend = self.has_updated_backend(service);
         trial.visited_at = fronts
             .iter()
             .map(|it| total(it))
@@ -252,12 +260,13 @@ struct Release<'s> {
 fn side_evidence(releases: &[Release<'_>], observed: &ObservedState, store: &Store) -> SideEvidence {
     let mixed = releases.iter().filter(|it| !(it.is_paused || it.new.is_empty() || it.old.is_empty()));
     let responses = mixed.flat_map(|it| {
+        let own = version_responses(it.service, observed, store);
         it.trial
             .fronts
             .values()
             .map(|it| it.1)
             .filter(|it| !it.new.is_unavailable)
-            .chain(version_responses(it.service, observed, store))
+            .chain(own.filter(|own| !it.trial.relays_maintenance_page(own)))
     });
     SideEvidence {
         responses: responses.collect(),

@@ -258,7 +258,10 @@ impl DeploymentCheck<'_> {
         {
             return DeployProgress::Done;
         }
-        let is_from_deployment = |update: &UpdateStatus| update.started_at >= stack.status.since;
+        // The update that caused the rollback may seem newer than it, if a leader with another clock started either.
+        let precedes_rollback = is_rolling_back && service.version < stack.version;
+        let is_from_deployment =
+            |update: &UpdateStatus| update.started_at >= stack.status.since && !precedes_rollback;
         if let Some(update) = service.update.as_ref().filter(|_| service.spec.schedule.is_none()) {
             match update.state {
                 // Jobs are excluded here: their progress is read from their tasks below.

@@ -44,6 +44,8 @@ pub struct ReleaseTrial {
     /// Whether another cause of failures has ended: all of the site's changed services run their new tasks.
     pub is_site_settled: bool,
     pub is_second_try: bool,
+    /// Whether the service is a front end, and the deployment also updates a service behind it.
+    pub has_updated_backend: bool,
     /// Whether the services that wait for this update may go on, because only its verdict is missing.
     pub awaits_only_verdict: bool,
     /// The old tasks that run beside their replacements.
@@ -52,6 +54,13 @@ pub struct ReleaseTrial {
     pub idle_tasks: BTreeSet<TaskId>,
     /// The tasks whose version has failed requests lately.
     pub suspect_tasks: BTreeSet<TaskId>,
+}
+
+impl ReleaseTrial {
+    /// Whether the failures on the service's own routes may be the maintenance page of a service behind it.
+    pub fn relays_maintenance_page(&self, own: &VersionResponses) -> bool {
+        self.has_updated_backend && own.new.is_unavailable
+    }
 }
 
 #[derive(Debug, Default)]

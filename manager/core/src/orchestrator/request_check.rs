@@ -107,6 +107,7 @@ pub(super) fn judge(
     let mut verdict = match own {
         None if lacks_reports && spec.has_route_backends() => RequestVerdict::Undecided,
         None => RequestVerdict::NoObjection,
+        Some(own) if trial.relays_maintenance_page(&own) => RequestVerdict::NoObjection,
         Some(own) if has_old_task && awaits_first_requests(&own, new_since, spec.update.monitor, builder) => {
             RequestVerdict::Undecided
         }

@@ -153,7 +153,7 @@ fn to_store_action(
                 not_before,
                 restarts,
                 inherited_ports,
-                expected_ports: inheritance.expected_ports(slot),
+                expected_ports: inheritance.expected_ports(slot, revision),
             })
         }
         TaskAction::SetDesired { id, desired } => Action::SetDesired { task: id, desired },

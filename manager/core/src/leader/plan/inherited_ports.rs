@@ -66,7 +66,7 @@ impl<'a> PortInheritance<'a> {
     }
 
     /// Returns the undeclared ports of the task that a new task replaces, or else those of all other replicas.
-    pub fn expected_ports(&mut self, slot: u32) -> PortSet {
+    pub fn expected_ports(&mut self, slot: u32, revision: u64) -> PortSet {
         let Self { service, store, observed, .. } = *self;
         if store.state_format() < SecondTry::FORMAT || !store.has_undeclared_ports(service) {
             return PortSet::new();
@@ -75,6 +75,11 @@ impl<'a> PortInheritance<'a> {
         let predecessor =
             tasks.max_by_key(|task| (observed.serving.is_running(task.id), task.created_at, task.id));
         let mut ports = predecessor.map(|it| observed.usual_ports(it)).unwrap_or_default();
+        // A bad version that listens on nothing has inherited the ports of the version that now returns.
+        if let Some(task) = predecessor.filter(|it| ports.is_empty() && self.is_return(it.revision, revision))
+        {
+            ports.clone_from(&task.expected_ports);
+        }
         if ports.is_empty() {
             let running =
                 store.tasks_of_service(service.id).filter(|task| observed.serving.is_running(task.id));
@@ -147,6 +152,12 @@ impl<'a> PortInheritance<'a> {
             self.allowed_by_revision.insert(revision, limit);
         }
         self.allowed_by_revision[&revision].clone()
+    }
+
+    /// Whether `to` brings back a version from before `from`.
+    fn is_return(&self, from: u64, to: u64) -> bool {
+        let mut earlier = self.service.revisions.range(..from).map(|(revision, _)| *revision);
+        !self.has_same_tasks(from, to) && earlier.any(|it| self.has_same_tasks(it, to))
     }
 
     fn has_same_tasks(&self, one: u64, other: u64) -> bool {
