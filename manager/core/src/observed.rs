@@ -40,12 +40,16 @@ use volumes::ObservedVolumes;
 
 /// The maximum time between two runs of the leader's event processing, which also checks node liveness.
 pub(crate) const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The store moves its times back if they are further ahead.
+const MAX_INHERITED_SKEW: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub(crate) struct ObservedState {
     pub term: u64,
     /// The time at which this leader was elected. All observations in this struct were made after it.
     pub elected_at: Timestamp,
+    /// Earlier leaders dated their entries before this time. It is after the election if their clocks were ahead.
+    pub inherited_until: Timestamp,
     pub fleet: Fleet,
     pub tasks: TaskObservations,
     pub serving: ServingTasks,
@@ -65,7 +69,14 @@ pub(crate) struct ObservedState {
 
 impl ObservedState {
     pub fn new(term: u64, store: &Store, now: Timestamp) -> Self {
-        Self { term, elected_at: now, volumes: ObservedVolumes::new(store), ..Self::default() }
+        let inherited_until = store.clock().clamp(now, now + MAX_INHERITED_SKEW);
+        Self {
+            term,
+            elected_at: now,
+            inherited_until,
+            volumes: ObservedVolumes::new(store),
+            ..Self::default()
+        }
     }
 
     /// Whether the node announced that it shuts down or leaves. Its tasks move where possible, and it gets no new ones.

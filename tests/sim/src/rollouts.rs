@@ -267,7 +267,7 @@ pub(crate) fn ensure(holds: bool, message: impl FnOnce() -> String) -> Checked {
 
 #[cfg(test)]
 mod tests {
-    use super::{Shape, SimRng, SiteEvent};
+    use super::{Migrator, Shape, SimRng, SiteEvent};
 
     /// `sim` runs one rollout for each of its seeds. `ROLLOUT_SEEDS` sets the range here.
     #[test]
@@ -289,12 +289,20 @@ mod tests {
     }
 
     #[test]
+    fn a_rebuilt_front_end_is_not_blamed_while_the_application_changes() {
+        assert_holds(603_929, SiteEvent::SlowStart);
+        assert_holds(604_565, SiteEvent::NewPort);
+        assert_holds(602_877, SiteEvent::Migration(Migrator::Outside));
+    }
+
+    #[test]
     fn the_rollback_of_a_loopback_listener_waits_for_the_earlier_ports() {
         assert_holds(500_276, SiteEvent::LoopbackRelease);
     }
 
     #[test]
-    fn a_rollback_succeeds_under_a_new_leader_whose_clock_is_behind() {
+    fn a_new_leader_whose_clock_is_behind_rolls_a_bad_release_back() {
+        assert_holds(600_883, SiteEvent::BadRelease);
         assert_holds(503_393, SiteEvent::BadRelease);
     }
 }

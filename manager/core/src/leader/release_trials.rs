@@ -113,19 +113,30 @@ impl<'s, 'o> Site<'s, 'o> {
         let deployment =
             store.stack_of_service(any).map(|it| &it.status).filter(|it| it.state == StackState::Deploying);
         let since = deployment.map_or(since, |it| it.since.min(since));
-        let is_migrating = observed.may_be_migrating(any, since, store)
-            || updates.iter().any(|(it, _)| has_silent_task(it, observed, store));
         let fronts = store.with_siblings(any).filter(|it| is_front(it));
         let paths: Vec<_> = fronts.map(|it| (it, observed.services_behind(it, store))).collect();
+        // A service's update may have completed while the front end before it is still judged.
+        let updated = paths.iter().flat_map(|(_, behind)| behind).filter(|it| is_updated_since(it, since));
+        let is_migrating = observed.may_be_migrating(any, since, store)
+            || updates.iter().map(|(it, _)| it).chain(updated).any(|it| has_silent_task(it, observed, store));
         let is_settled =
             paths.iter().flat_map(|(_, behind)| behind).all(|it| is_settled(it, since, observed, store))
                 && !observed.has_stopped_server(any, since, store);
         Self { observed, store, now, since, paths, is_migrating, is_settled }
     }
 
-    fn has_updated_backend(&self, front: &Service) -> bool {
-        let mut behind = self.paths.iter().filter(|(it, _)| it.id == front.id).flat_map(|(_, behind)| behind);
-        behind.any(|it| it.id != front.id && it.update.as_ref().is_some_and(|it| it.started_at >= self.since))
+    /// Records whether the deployment also updates a service behind `front`, and how far that has got.
+    fn record_backends(&self, front: &Service, trial: &mut ReleaseTrial) {
+        let Self { observed, store, since, .. } = *self;
+        let behind = self.paths.iter().filter(|(it, _)| it.id == front.id).flat_map(|(_, behind)| behind);
+        let mut updated = behind.filter(|it| it.id != front.id && is_updated_since(it, since));
+        trial.has_updated_backend = updated.clone().next().is_some();
+        trial.has_changing_backend = updated.any(|backend| {
+            store.tasks_of_service(backend.id).any(|it| it.is_live() && it.revision == backend.revision)
+                && rolled_out_at(backend, observed, store).is_none()
+        });
+        // If the old front end works in a second try, it may only have kept a connection to a new task behind it.
+        trial.forbids_standby |= trial.is_second_try && trial.has_updated_backend;
     }
 
     /// Continues or starts the trial of an update. Returns `None` if no route leads to the service.
@@ -150,13 +161,10 @@ impl<'s, 'o> Site<'s, 'o> {
             observed.traffic.responses.get(&front.id).map(|it| it.total).unwrap_or_default()
         };
         let mut trial = continued_trial(service, update, before);
+        trial.is_inherited = update.started_at < observed.inherited_until;
         for front in fronts.iter().filter(|it| it.id != service.id) {
             // What a new leader has seen may already be the new version's.
-            let old = if update.started_at < observed.elected_at {
-                Responses::default()
-            } else {
-                total(front).since_recovery()
-            };
+            let old = if trial.is_inherited { Responses::default() } else { total(front).since_recovery() };
             trial
                 .fronts
                 .entry(front.id)
@@ -173,7 +181,7 @@ impl<'s, 'o> Site<'s, 'o> {
             [update.second_try, stack.and_then(|it| it.second_try)].contains(&Some(SecondTry::Started));
         (trial.is_migrating, trial.is_site_settled) =
             (self.is_migrating && !is_overdue, self.is_settled || is_overdue);
-        trial.has_updated_backend = self.has_updated_backend(service);
+        self.record_backends(service, &mut trial);
         trial.visited_at = fronts
             .iter()
             .map(|it| total(it))
@@ -208,6 +216,10 @@ fn continued_trial(service: &Service, update: &UpdateStatus, before: &ReleaseTri
         trial.fronts.values_mut().for_each(|(_, it)| it.new = Responses::default());
     }
     ReleaseTrial { revision: service.revision, from_revision: update.from_revision, ..trial }
+}
+
+fn is_updated_since(service: &Service, since: Timestamp) -> bool {
+    service.update.as_ref().is_some_and(|it| it.started_at >= since)
 }
 
 /// Returns the time since which all placed slots run the current version.
@@ -293,7 +305,7 @@ impl Release<'_> {
                 (responses.new, self.trial.judged_from) = (Responses::default(), now);
             }
         }
-        if has_migrated
+        if (has_migrated || before.has_changing_backend && !self.trial.has_changing_backend)
             && let Some(own) = observed.traffic.responses.get_mut(&self.service.id)
             && has_failures(&own.of_update(self.service.revision, |_| false).new)
         {

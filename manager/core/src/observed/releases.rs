@@ -44,8 +44,12 @@ pub struct ReleaseTrial {
     /// Whether another cause of failures has ended: all of the site's changed services run their new tasks.
     pub is_site_settled: bool,
     pub is_second_try: bool,
+    /// Whether an earlier leader started the update.
+    pub is_inherited: bool,
     /// Whether the service is a front end, and the deployment also updates a service behind it.
     pub has_updated_backend: bool,
+    /// Whether such a service has new tasks, but does not run them in all its slots yet.
+    pub has_changing_backend: bool,
     /// Whether the services that wait for this update may go on, because only its verdict is missing.
     pub awaits_only_verdict: bool,
     /// The old tasks that run beside their replacements.

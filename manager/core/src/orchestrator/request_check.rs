@@ -33,6 +33,8 @@ const SECOND_TRY_PERIOD: Duration = Duration::from_secs(60);
 /// How long the update waits for enough requests: after the last bad one, and in total.
 const MAX_IDLE_WAIT: Duration = Duration::from_secs(25);
 const MAX_WAIT: Duration = Duration::from_secs(120);
+/// How long a failing front end waits for the rollout of a service behind it.
+const MAX_BACKEND_WAIT: Duration = Duration::from_secs(60);
 /// How long a new leader waits for the proxies' reports before it continues an update.
 const FIRST_REPORTS_DELAY: Duration = Duration::from_secs(5);
 
@@ -100,9 +102,10 @@ pub(super) fn judge(
         return RequestVerdict::NoObjection;
     }
     let request_count = all.map(|it| it.new.counts().1).fold(0, u64::saturating_add);
-    let lacks_reports = update.started_at < builder.leader_since
-        && !builder.is_due(builder.leader_since + FIRST_REPORTS_DELAY);
-    let check = Comparison { trial, started_at: update.started_at, timeout: spec.readiness.timeout() };
+    let is_inherited = trial.is_inherited || update.started_at < builder.leader_since;
+    let lacks_reports = is_inherited && !builder.is_due(builder.leader_since + FIRST_REPORTS_DELAY);
+    let check =
+        Comparison { trial, is_inherited, started_at: update.started_at, timeout: spec.readiness.timeout() };
     let own = builder.responses;
     let mut verdict = match own {
         None if lacks_reports && spec.has_route_backends() => RequestVerdict::Undecided,
@@ -148,6 +151,7 @@ fn awaits_first_requests(
 #[derive(Clone, Copy)]
 struct Comparison<'a> {
     trial: &'a ReleaseTrial,
+    is_inherited: bool,
     started_at: Timestamp,
     /// The service's readiness timeout.
     timeout: Duration,
@@ -164,8 +168,7 @@ impl Comparison<'_> {
     ) -> RequestVerdict {
         let (Self { trial, started_at, .. }, VersionResponses { new, old, fallback }) = (*self, responses);
         // If only the previous leader saw the old version, it is presumed to have worked.
-        let is_presumed =
-            trial.is_second_try || started_at < builder.leader_since && *old == Responses::default();
+        let is_presumed = trial.is_second_try || self.is_inherited && *old == Responses::default();
         // An operator who resumes an update has accepted the failures before that.
         let streak = new.failing.or(new.late.filter(|_| !new.has_responded || new.is_unanswered()));
         let Some(Streak { since, last_at, .. }) = streak.filter(|it| it.last_at >= started_at) else {
@@ -175,6 +178,10 @@ impl Comparison<'_> {
         if !(is_presumed || old.works(builder.now) || trial.is_migrating) {
             return RequestVerdict::NoObjection;
         } else if trial.is_migrating || front.is_some() && !trial.is_site_settled {
+            return undecided;
+        }
+        // A new front end may work only with the new version of the application.
+        if front.is_none() && trial.has_changing_backend && !builder.is_due(since + MAX_BACKEND_WAIT) {
             return undecided;
         }
         let since = since.max(started_at) + self.second_try_delay(fallback, last_at).saturating_sub(period);
