@@ -70,6 +70,10 @@ impl Rollout<'_> {
                 self.release(Version { schema: 0, ..next }, StackState::RolledBack)?;
                 self.check_errors(ERROR_SECONDS[usize::from(shape.has_front)])
             }
+            SiteEvent::UnavailableFront => {
+                self.release(Version { has_unavailable_front: true, ..next }, StackState::RolledBack)?;
+                self.check_errors(ERROR_SECONDS[1])
+            }
             SiteEvent::LoopbackRelease => {
                 self.release(Version { is_on_loopback: true, ..next }, StackState::RolledBack)?;
                 self.check_errors(ERROR_SECONDS[1])

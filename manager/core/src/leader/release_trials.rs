@@ -7,7 +7,9 @@ mod traffic_side;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use swarm_model::{SecondTry, Service, StackState, Task, TaskId, Timestamp, UpdateState, UpdateStatus};
+use swarm_model::{
+    SecondTry, Service, ServiceId, StackState, Task, TaskId, Timestamp, UpdateState, UpdateStatus,
+};
 
 use crate::observed::ObservedState;
 use crate::observed::releases::{REPORT_LAG, ReleaseTrial, ReleaseTrials, Serving};
@@ -51,7 +53,12 @@ impl ReleaseMonitor {
             let mut side = sides.get(&name).copied().filter(|_| is_continued).unwrap_or_default();
             releases.iter_mut().for_each(|it| it.discard_outdated_evidence(&before, observed, now));
             side.decide(&side_evidence(&releases, observed, store), now);
+            let relays = possible_page_relays(&releases, observed, store);
             for mut release in releases {
+                // Only the front end falls back, to show whether its old tasks respond with the page too.
+                let may_show_page = release.trial.fronts.keys().any(|it| relays.contains(it));
+                let mut side = side;
+                side.is_fallback &= !may_show_page;
                 release.direct_traffic(&side, observed, store, now);
                 observed.releases.0.insert(release.service.id, release.trial);
             }
@@ -267,6 +274,14 @@ struct Release<'s> {
     new: Vec<&'s Task>,
     old: Vec<&'s Task>,
     is_paused: bool,
+}
+
+fn possible_page_relays(releases: &[Release<'_>], observed: &ObservedState, store: &Store) -> Vec<ServiceId> {
+    let may_relay = |it: &&Release<'_>| {
+        version_responses(it.service, observed, store)
+            .is_some_and(|own| it.trial.may_relay_maintenance_page(&own))
+    };
+    releases.iter().filter(may_relay).map(|it| it.service.id).collect()
 }
 
 fn side_evidence(releases: &[Release<'_>], observed: &ObservedState, store: &Store) -> SideEvidence {

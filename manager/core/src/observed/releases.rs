@@ -62,8 +62,13 @@ pub struct ReleaseTrial {
 
 impl ReleaseTrial {
     /// Whether the failures on the service's own routes may be the maintenance page of a service behind it.
-    pub fn relays_maintenance_page(&self, own: &VersionResponses) -> bool {
+    pub fn may_relay_maintenance_page(&self, own: &VersionResponses) -> bool {
         self.has_updated_backend && own.new.is_unavailable
+    }
+
+    /// Whether the old tasks have confirmed that, by responding with the page too.
+    pub fn relays_maintenance_page(&self, own: &VersionResponses) -> bool {
+        self.may_relay_maintenance_page(own) && own.fallback.is_unavailable && own.fallback.counts().0 > 1
     }
 }
 

@@ -27,6 +27,8 @@ pub enum SiteEvent {
     /// The new tasks listen only after the wait for their ports has ended.
     SlowStart,
     BadRelease,
+    /// The new front end itself answers with 503, and the application that is updated with it works.
+    UnavailableFront,
     /// The new tasks listen only on localhost.
     LoopbackRelease,
     /// The new version answers with 503 on purpose.
@@ -76,6 +78,7 @@ pub struct Version {
     pub warm_up_seconds: u64,
     pub crashes: bool,
     pub is_on_loopback: bool,
+    pub has_unavailable_front: bool,
     pub start_time: Duration,
     pub replicas: u32,
     pub database: u64,
@@ -111,8 +114,9 @@ impl Shape {
         let (mut crash, event) = (rng.substream("leader"), pick(rng, "event", &events));
         // With a route on the application, the generated releases cover a loopback listener.
         let has_front = pick(rng, "front", &[true, true, false]) || event == LoopbackRelease;
+        let blames_front = event == BadRelease && has_front && rng.substream("culprit").per_mille(250);
         Self {
-            event,
+            event: if blames_front { UnavailableFront } else { event },
             has_front,
             keeps_connections: has_front && flip("keep-alive"),
             rebuilds_front: flip("rebuild"),
@@ -140,6 +144,7 @@ impl Shape {
             warm_up_seconds: 0,
             crashes: false,
             is_on_loopback: false,
+            has_unavailable_front: false,
             start_time: self.start_time,
             replicas,
             database: 1,
@@ -167,6 +172,7 @@ impl Shape {
         let mut front = server("shop_front", 1, Behaviour::Serves);
         front.task.container.env =
             vec![format!("UPSTREAM={port}"), format!("NUMBER={}", number * u64::from(self.rebuilds_front))];
+        front.task.container.env.extend(version.has_unavailable_front.then(|| "UNAVAILABLE=1".to_owned()));
         front.depends_on.extend(self.depends_on.map(|it| (APP.to_owned(), dependency(it))));
         let (routed, routed_port) = if self.has_front { (&mut front, FRONT_PORT) } else { (&mut app, port) };
         routed.routes = vec![route("shop.test", "/", routed_port)];

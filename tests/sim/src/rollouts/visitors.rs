@@ -36,6 +36,7 @@ pub struct Visitors {
 enum Attempt<'w> {
     Held,
     Refused,
+    Unavailable,
     Reached(&'w Assignment),
 }
 
@@ -79,14 +80,14 @@ impl Visitors {
             std::mem::take(&mut self.waiting).into_iter().chain(self.are_present.then_some(world.now))
         {
             let (revision, attempt) = self.send(world).unwrap_or((0, Attempt::Held));
-            let is_page =
-                self.shape.event == SiteEvent::MaintenancePage && matches!(attempt, Attempt::Reached(_));
+            let is_page = matches!(attempt, Attempt::Unavailable)
+                || self.shape.event == SiteEvent::MaintenancePage && matches!(attempt, Attempt::Reached(_));
             let succeeds = match attempt {
                 Attempt::Held if world.now.since(arrived_at) < REQUEST_TIMEOUT => {
                     self.waiting.push(arrived_at);
                     continue;
                 }
-                Attempt::Held | Attempt::Refused => false,
+                Attempt::Held | Attempt::Refused | Attempt::Unavailable => false,
                 Attempt::Reached(app) => {
                     let age = world.now.since(*self.first_requests.entry(app.task).or_insert(world.now));
                     variable(app, "SCHEMA=") == self.schema && age.as_secs() >= variable(app, "WARM_UP=")
@@ -117,6 +118,9 @@ impl Visitors {
     }
 
     fn forward<'w>(&mut self, world: &'w World, host: &Host, front: &Assignment) -> Option<Attempt<'w>> {
+        if variable(front, "UNAVAILABLE=") == 1 {
+            return Some(Attempt::Unavailable);
+        }
         let port = u16::try_from(variable(front, "UPSTREAM=")).ok()?;
         if let Some((_, app)) =
             listener(world, port, |it| self.connections.get(&front.task) == Some(&it.task))
