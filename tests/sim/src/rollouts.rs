@@ -300,6 +300,20 @@ mod tests {
     }
 
     #[test]
+    fn a_rollback_replaces_all_tasks_that_fail_their_requests_at_once() {
+        assert_holds(624_515, SiteEvent::BadRelease);
+    }
+
+    #[test]
+    fn a_front_end_that_is_unavailable_itself_is_rolled_back() {
+        let event = SiteEvent::UnavailableFront;
+        let has_event = |seed: &u64| Shape::draw(&SimRng::new(*seed, "rollout")).event == event;
+        let seeds: Vec<u64> = (0..1_000).filter(has_event).take(3).collect();
+        assert_eq!(seeds.len(), 3);
+        seeds.into_iter().for_each(|seed| assert_holds(seed, event));
+    }
+
+    #[test]
     fn the_rollback_of_a_loopback_listener_waits_for_the_earlier_ports() {
         assert_holds(500_276, SiteEvent::LoopbackRelease);
     }

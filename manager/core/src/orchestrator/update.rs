@@ -245,7 +245,8 @@ fn rollback_paused_status(progress: &UpdateProgress, status: &UpdateStatus) -> U
 }
 
 /// Starts updating as many waiting slots as the policy allows, first those without a running task, then bad ones. A
-/// rollback restores all of the former at once, because that causes no further downtime.
+/// rollback restores all of the former at once, because that causes no further downtime. In start-first order, the same
+/// holds for a version that has failed behind a front end, whose open connections reach it until it stops.
 pub(super) fn advance_update(
     target: &TargetSpec<'_>,
     slots: &mut [Slot<'_>],
@@ -279,8 +280,12 @@ pub(super) fn advance_update(
     next.sort_by_key(|index| {
         (slots[*index].has_running_task(), !slots[*index].is_bad(), slots[*index].number)
     });
+    let replaces_bad = target.update_order() == UpdateOrder::StartFirst
+        && !target.service.spec.has_route_backends()
+        && target.update_status().is_some_and(|it| it.failed_revision.is_some());
+    let is_idle = |slot: &Slot<'_>| !slot.has_running_task() || replaces_bad && slot.is_bad();
     let idle = match target.phase() {
-        UpdatePhase::RollingBack => next.partition_point(|index| !slots[*index].has_running_task()),
+        UpdatePhase::RollingBack => next.partition_point(|index| is_idle(&slots[*index])),
         UpdatePhase::Idle
         | UpdatePhase::Updating
         | UpdatePhase::UpdatePaused
