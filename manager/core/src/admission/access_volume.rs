@@ -1,6 +1,6 @@
 //! Admission of the requests that read or replace a volume's data on a node.
 
-use swarm_model::{DataOwner, Holder, NodeId, Volume, VolumeHold, VolumeOperation, VolumeScope};
+use swarm_model::{DataOwner, Holder, NodeId, Task, Volume, VolumeHold, VolumeOperation, VolumeScope};
 
 use super::hold::{ended_hold_error, mixed_data_error};
 use super::{Admission, AdmissionDecision, AdmittedCommand, Command, CommandSubject};
@@ -110,11 +110,13 @@ impl Command for AccessVolume {
                 "volume {volume} is being moved to another node"
             )));
         }
-        let is_in_use = if target == AccessTarget::Files {
-            store.is_written_on(node, &volume)
-        } else {
-            store.may_be_mounted_on(node, &volume)
-        };
+        // A client sees a task's exit before it is committed. A new hold, however, requires the committed outcome.
+        let creates_hold = !admitted.actions.is_empty();
+        let has_exited = |task: &Task| (admission.task_status)(task).is_some_and(|it| it.state.is_final());
+        let is_in_use = store.possible_users_on(node, &volume).any(|task| {
+            (creates_hold || !has_exited(task))
+                && (target != AccessTarget::Files || store.may_write_to(task, &volume))
+        });
         if overwrites && is_in_use {
             let users = store.volume_users(&volume);
             return Err(ApiError::FailedPrecondition(format!(

@@ -2,12 +2,13 @@
 
 mod docker;
 mod proxy;
+mod volume_access;
 
 use std::sync::Arc;
 
 use swarm_model::{
-    Id, NodeState, PortMode, PortSpec, Principal, Protocol, Service, ServiceSpec, Timestamp, UpdateState,
-    UpdateStatus,
+    Id, NodeState, PortMode, PortSpec, Principal, Protocol, Service, ServiceSpec, TaskState, TaskStatus,
+    Timestamp, UpdateState, UpdateStatus,
 };
 
 use super::*;
@@ -23,6 +24,8 @@ pub(super) struct Fixture {
     claims: PendingClaims,
     pub caller: Principal,
     pub volume_reports: ObservedVolumes,
+    /// The state that the nodes report for all tasks.
+    reported_state: Option<TaskState>,
     ids: u128,
 }
 
@@ -34,6 +37,7 @@ impl Fixture {
             claims: PendingClaims::default(),
             caller: Principal::Manager,
             volume_reports: ObservedVolumes::default(),
+            reported_state: None,
             ids: 0,
         };
         fixture.apply(vec![Action::CreateCluster(Box::new(cluster()))]);
@@ -66,7 +70,7 @@ impl Fixture {
                 Vec::from_iter(is_used.then(|| (node(1).id, "sshd on node a".to_owned())))
             },
             has_started: &|_| true,
-            task_status: &|_| None,
+            task_status: &|_| self.reported_state.map(|it| TaskStatus::new(it, Timestamp::ZERO)),
             volume_reports: &self.volume_reports,
             raft_status: &RaftStatus::default(),
             claims: &self.claims,

@@ -253,17 +253,23 @@ impl Store {
 
     /// Like `is_mounted_on`, but also matches templated names. If true, the data must not be deleted or replaced.
     pub fn may_be_mounted_on(&self, node: NodeId, volume: &str) -> bool {
-        self.unfinished_specs_on(node).any(|spec| may_mount(spec, volume))
+        self.possible_users_on(node, volume).next().is_some()
     }
 
-    /// Like `may_be_mounted_on`, but ignores the tasks that certainly only read the volume.
-    pub fn is_written_on(&self, node: NodeId, volume: &str) -> bool {
+    /// Returns the node's tasks without an outcome that mount the volume, or whose templated names could match it.
+    pub fn possible_users_on(&self, node: NodeId, volume: &str) -> impl Iterator<Item = &Arc<Task>> {
+        self.tasks_on_node(node).filter(move |task| {
+            task.outcome.is_none() && self.spec_of(task).is_some_and(|spec| may_mount(spec, volume))
+        })
+    }
+
+    /// Whether one of the task's writable mounts is the volume, or has a templated name.
+    pub fn may_write_to(&self, task: &Task, volume: &str) -> bool {
         let is_writable = |it: &Mount| {
             !it.read_only
                 && matches!(&it.kind, MountKind::Volume { name, .. } if name == volume || name.contains("{{"))
         };
-        self.unfinished_specs_on(node)
-            .any(|spec| may_mount(spec, volume) && spec.task.container.mounts.iter().any(is_writable))
+        self.spec_of(task).is_some_and(|spec| spec.task.container.mounts.iter().any(is_writable))
     }
 
     /// Returns the node's tasks that may continue to write to one of the volumes.
