@@ -305,6 +305,12 @@ mod tests {
     }
 
     #[test]
+    fn a_loopback_listener_gets_no_requests_beside_an_old_task() {
+        assert_holds(700_313, SiteEvent::LoopbackRelease);
+        assert_holds(703_447, SiteEvent::LoopbackRelease);
+    }
+
+    #[test]
     fn a_front_end_that_is_unavailable_itself_is_rolled_back() {
         let event = SiteEvent::UnavailableFront;
         let has_event = |seed: &u64| Shape::draw(&SimRng::new(*seed, "rollout")).event == event;
