@@ -14,6 +14,9 @@ use super::rng::SimRng;
 use super::runtime::Container;
 use super::world::{Repair, SimEvent, World};
 
+/// How long after a long outage the operator upgrades a worker that has missed a change of the state format.
+const UPGRADE_DELAY: Duration = Duration::from_secs(1);
+
 /// The time from the loss of the quorum until no agent has a session.
 const SESSION_EXPIRY: Duration = Duration::from_secs(8);
 /// The time from a container's exit until all balancers skip it. This is below the restart delay without a manager.
@@ -63,7 +66,10 @@ impl World {
         self.check_shortages_reported(&before, duration);
         self.log("the outage ends");
         self.end_outage(&outage, Duration::ZERO);
-        self.run_for(REPORT_LIMIT);
+        // The state format changes during the outage if the last worker of an earlier version is down.
+        self.run_for(UPGRADE_DELAY);
+        self.upgrade_outdated_hosts();
+        self.run_for(REPORT_LIMIT.saturating_sub(UPGRADE_DELAY));
         if self.converge() {
             self.check_no_false_alarm();
         }
@@ -188,4 +194,12 @@ fn task_of(container: &Container) -> TaskId {
 
 fn sigkill_exit() -> Exit {
     Exit::Code { code: 137, signal: Some("SIGKILL".to_owned()), oom_killed: false }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_worker_that_misses_the_format_change_in_a_long_outage_is_well_after_its_upgrade() {
+        assert_eq!(crate::run(440_814_246, None, false).violation.map(|it| it.text), None);
+    }
 }

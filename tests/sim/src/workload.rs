@@ -266,7 +266,7 @@ impl World {
     }
 
     /// A worker that was down while the state format changed gets no new tasks until the operator upgrades it.
-    fn upgrade_outdated_hosts(&mut self) {
+    pub fn upgrade_outdated_hosts(&mut self) {
         for host in 0..self.hosts.len() {
             if self.hosts[host].agent.is_some() && self.workload.format_of(host) < self.committed.format() {
                 self.upgrade_host(host);
