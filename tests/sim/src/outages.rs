@@ -202,4 +202,9 @@ mod tests {
     fn a_worker_that_misses_the_format_change_in_a_long_outage_is_well_after_its_upgrade() {
         assert_eq!(crate::run(440_814_246, None, false).violation.map(|it| it.text), None);
     }
+
+    #[test]
+    fn a_new_leader_names_the_service_of_a_killed_node_until_the_replacement_runs() {
+        assert_eq!(crate::run(440_815_623, None, false).violation.map(|it| it.text), None);
+    }
 }

@@ -414,11 +414,10 @@ impl<'a> SlotAssessor<'a> {
             let since = task.created_at;
             return (SlotState::Waiting, Some(SlotFinding::new(cause, since)));
         }
-        // Until its replacement runs, a lost task is a part of its node's problem.
-        let lost = tasks.iter().filter(|it| {
-            it.outcome
-                .as_ref()
-                .is_some_and(|end| is_lost(end) && task.created_at.since(end.at) < REPLACEMENT_GRACE)
+        // Until its replacement runs, a lost task is a part of its node's problem. It stays live if its host responds.
+        let lost = tasks.iter().filter(|it| match &it.outcome {
+            Some(end) => is_lost(end) && task.created_at.since(end.at) < REPLACEMENT_GRACE,
+            None => it.is_live(),
         });
         let lost_node = lost
             .filter_map(|it| it.node)
