@@ -198,13 +198,23 @@ fn sigkill_exit() -> Exit {
 
 #[cfg(test)]
 mod tests {
+    /// Also checks that the seed still draws the `events` for which it was chosen.
+    fn assert_holds(seed: u64, events: &[&str]) {
+        let result = crate::run(seed, None, false);
+        assert_eq!(result.violation.map(|it| it.text), None);
+        let mut lines = result.trace.iter();
+        for event in events {
+            assert!(lines.any(|it| it.contains(event)), "no \"{event}\" in {:#?}", result.trace);
+        }
+    }
+
     #[test]
     fn a_worker_that_misses_the_format_change_in_a_long_outage_is_well_after_its_upgrade() {
-        assert_eq!(crate::run(440_814_246, None, false).violation.map(|it| it.text), None);
+        assert_holds(440_814_246, &["KilledNode(3)", "the outage ends", "agent 3 is killed"]);
     }
 
     #[test]
     fn a_new_leader_names_the_service_of_a_killed_node_until_the_replacement_runs() {
-        assert_eq!(crate::run(440_815_623, None, false).violation.map(|it| it.text), None);
+        assert_holds(440_815_623, &["KilledNode(0)", "manager 1: Leader", "the outage ends"]);
     }
 }
