@@ -61,7 +61,7 @@ pub async fn wait_for_move(client: &Client, started: &v1::Volume) -> Result<()> 
         println!("volume {name} is on {}; no move is in progress", node_summary(started));
         return Ok(());
     };
-    let (arrived, stopped) = watch_progress(client, name).await?;
+    let (arrived, stop) = watch_progress(client, started).await?;
     if arrived.owner_id != *to_id {
         let reason = arrived.move_failure.clone();
         let failure = Failure::failed(format!(
@@ -70,27 +70,51 @@ pub async fn wait_for_move(client: &Client, started: &v1::Volume) -> Result<()> 
         ));
         return Err(if reason.is_empty() { failure } else { failure.cause(reason) });
     }
-    let downtime = match (stopped, wait_until_running(client, &arrived).await) {
-        (_, false) => {
-            let services = arrived.services.join(", ");
-            return Err(Failure::failed(format!(
-                "volume {name} was moved to {}, but its service is not running yet",
-                node_summary(&arrived)
-            ))
-            .hint(format!("swarmctl service ps {services}")));
-        }
-        (Some(stopped), true) if !arrived.services.is_empty() => {
-            format!("; its service was down for {:.1} s", stopped.elapsed().as_secs_f64())
-        }
-        (Some(_) | None, true) => String::new(),
+    let Some(running_tasks) = wait_until_running(client, &arrived).await else {
+        let services = arrived.services.join(", ");
+        return Err(Failure::failed(format!(
+            "volume {name} was moved to {}, but its service is not running yet",
+            node_summary(&arrived)
+        ))
+        .hint(format!("swarmctl service ps {services}")));
     };
+    let downtime = if running_tasks > 0 { stop.describe_downtime(Instant::now()) } else { String::new() };
     println!("volume {name} is on {}{downtime}", node_summary(&arrived));
     Ok(())
 }
 
-/// Shows the progress until the move ends. Returns the volume and when its tasks were first seen stopping.
-async fn watch_progress(client: &Client, name: &str) -> Result<(v1::Volume, Option<Instant>)> {
-    let (mut line, mut stopped, mut last_response) = (ProgressLine::default(), None, Instant::now());
+/// When a move stopped its service. A short stop can begin and end between two polls.
+#[derive(Debug, Clone, Copy)]
+enum StopTime {
+    After(Instant),
+    At(Instant),
+}
+
+impl StopTime {
+    fn with_poll(self, moving: &v1::VolumeMove, now: Instant) -> Self {
+        match self {
+            Self::At(_) => self,
+            Self::After(_) if moving.stopping => Self::At(now),
+            Self::After(_) => Self::After(now),
+        }
+    }
+
+    fn describe_downtime(self, now: Instant) -> String {
+        let (bound, since) = match self {
+            Self::After(since) => ("at most ", since),
+            Self::At(since) => ("", since),
+        };
+        format!("; its service was down for {bound}{:.1} s", now.duration_since(since).as_secs_f64())
+    }
+}
+
+/// Shows the progress until the move ends. Returns the volume and when its tasks were stopped.
+async fn watch_progress(client: &Client, started: &v1::Volume) -> Result<(v1::Volume, StopTime)> {
+    let (name, mut line, mut last_response) = (&started.name, ProgressLine::default(), Instant::now());
+    let mut stop = started
+        .r#move
+        .iter()
+        .fold(StopTime::After(last_response), |stop, it| stop.with_poll(it, last_response));
     loop {
         let volume = match get(client, name).await {
             Ok(volume) => volume,
@@ -107,18 +131,16 @@ async fn watch_progress(client: &Client, name: &str) -> Result<(v1::Volume, Opti
         last_response = Instant::now();
         let Some(moving) = &volume.r#move else {
             line.finish();
-            return Ok((volume, stopped));
+            return Ok((volume, stop));
         };
-        if moving.stopping && stopped.is_none() {
-            stopped = Some(Instant::now());
-        }
+        stop = stop.with_poll(moving, last_response);
         line.show(&progress_text(moving), &stage_text(moving));
         tokio::time::sleep(if moving.stopping { FAST_POLL_INTERVAL } else { POLL_INTERVAL }).await;
     }
 }
 
-/// Waits until each service of the volume has a running task. Returns `false` on timeout.
-async fn wait_until_running(client: &Client, volume: &v1::Volume) -> bool {
+/// Waits until each started service of the volume has a running task. Returns their number, or `None` on timeout.
+async fn wait_until_running(client: &Client, volume: &v1::Volume) -> Option<u64> {
     let start = Instant::now();
     while start.elapsed() < START_TIMEOUT {
         if let Ok(response) = client.services().list(v1::ListServicesRequest {}).await {
@@ -129,12 +151,12 @@ async fn wait_until_running(client: &Client, volume: &v1::Volume) -> bool {
             if services.iter().filter(uses_volume).all(|it| {
                 it.running_tasks > 0 || it.desired_tasks == 0 || it.current_lifecycle().stops_tasks()
             }) {
-                return true;
+                return Some(services.iter().filter(uses_volume).map(|it| u64::from(it.running_tasks)).sum());
             }
         }
         tokio::time::sleep(FAST_POLL_INTERVAL).await;
     }
-    false
+    None
 }
 
 /// Describes the move's stage. Without a terminal, each stage is printed once.
@@ -230,4 +252,28 @@ pub fn inspect_json(moving: &v1::VolumeMove) -> serde_json::Value {
         "Status": self::progress_text(moving),
         "Pause": downtime_estimate(moving),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_downtime_is_reported_whichever_polls_see_the_stop() {
+        let start = Instant::now();
+        for (polls, expected) in [
+            (&[][..], "at most 5.0 s"),
+            (&[false, false], "at most 3.0 s"),
+            (&[false, true], "3.0 s"),
+            (&[false, true, true], "3.0 s"),
+            (&[true, true], "4.0 s"),
+        ] {
+            let stop = polls.iter().zip(1..).fold(StopTime::After(start), |stop, (stopping, second)| {
+                let moving = v1::VolumeMove { stopping: *stopping, ..Default::default() };
+                stop.with_poll(&moving, start + Duration::from_secs(second))
+            });
+            let text = stop.describe_downtime(start + Duration::from_secs(5));
+            assert_eq!(text, format!("; its service was down for {expected}"), "{polls:?}");
+        }
+    }
 }
