@@ -21,7 +21,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const MAX_PROBED_PORTS: usize = 4;
 
 /// Returns the listeners in the network namespace of `pid`. An exited process has none.
-pub(crate) async fn find_listeners(assignment: &Assignment, pid: i32) -> Listeners {
+pub(crate) async fn find_listeners(assignment: &Assignment, pid: i32, needs_clients: bool) -> Listeners {
     // Without the `tcp_diag` module, netlink reports no listeners. The slower socket table is read until it has
     // reported one.
     static NETLINK_WORKS: AtomicBool = AtomicBool::new(false);
@@ -29,7 +29,10 @@ pub(crate) async fn find_listeners(assignment: &Assignment, pid: i32) -> Listene
         let has_listener = *found != Listeners::default();
         NETLINK_WORKS.fetch_or(has_listener, Ordering::Relaxed) || has_listener
     };
-    let scan = move || scan_netlink(pid).ok().filter(is_trusted).unwrap_or_else(|| scan_socket_table(pid));
+    let scan = move || {
+        let found = scan_netlink(pid).ok().filter(is_trusted).unwrap_or_else(|| scan_socket_table(pid));
+        Listeners { has_clients: needs_clients && has_clients(&socket_table(pid), &found), ..found }
+    };
     let mut found = tokio::task::spawn_blocking(scan).await.unwrap_or_default();
     if can_redirect_ports(assignment) {
         let closed = &assignment.watched_ports() - &found.reachable_ports;
@@ -82,7 +85,26 @@ pub(crate) fn listen_addresses(pid: i32, port: u16) -> Vec<IpAddr> {
     listening_sockets(pid).into_iter().filter(|socket| socket.port() == port).map(address).collect()
 }
 
+/// A closed connection stays in the table for a minute if the server closed it first.
+fn has_clients(sockets: &[TcpSocket], found: &Listeners) -> bool {
+    sockets.iter().any(|TcpSocket { local, is_listener }| {
+        !is_listener
+            && !local.ip().to_canonical().is_loopback()
+            && found.reachable_ports.contains(&local.port())
+    })
+}
+
 fn listening_sockets(pid: i32) -> Vec<SocketAddr> {
+    socket_table(pid).into_iter().filter(|it| it.is_listener).map(|it| it.local).collect()
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct TcpSocket {
+    local: SocketAddr,
+    is_listener: bool,
+}
+
+fn socket_table(pid: i32) -> Vec<TcpSocket> {
     let tables = ["tcp", "tcp6"].map(|table| {
         let mut text = String::new();
         let file = File::open(format!("/proc/{pid}/net/{table}"));
@@ -90,21 +112,22 @@ fn listening_sockets(pid: i32) -> Vec<SocketAddr> {
         let read = file.and_then(|file| file.take(MAX_TABLE_BYTES).read_to_string(&mut text));
         read.map(|_| text).unwrap_or_default()
     });
-    tables.iter().flat_map(|table| table.lines()).filter_map(parse_listener).collect()
+    tables.iter().flat_map(|table| table.lines()).filter_map(parse_socket).collect()
 }
 
 /// Parses ` 0: 00000000:1F90 00000000:0000 0A …`: index, local address and port, remote address and port, state.
-fn parse_listener(line: &str) -> Option<SocketAddr> {
+fn parse_socket(line: &str) -> Option<TcpSocket> {
     let mut words = line.split_whitespace().skip(1);
     let (local, state) = (words.next()?, words.nth(1)?);
-    let (address, port) = local.rsplit_once(':').filter(|_| state == TCP_LISTEN_STATE)?;
+    let (address, port) = local.rsplit_once(':')?;
     // The kernel prints each 32-bit word of the address in host byte order.
     let word = |at: usize| Some(u32::from_str_radix(address.get(at..at + 8)?, 16).ok()?.to_ne_bytes());
     let address = match address.len() {
         8 => IpAddr::from(word(0)?),
         _ => IpAddr::from(<[u8; 16]>::try_from([word(0)?, word(8)?, word(16)?, word(24)?].concat()).ok()?),
     };
-    Some(SocketAddr::new(address, u16::from_str_radix(port, 16).ok()?))
+    let local = SocketAddr::new(address, u16::from_str_radix(port, 16).ok()?);
+    Some(TcpSocket { local, is_listener: state == TCP_LISTEN_STATE })
 }
 
 #[cfg(test)]
@@ -118,7 +141,23 @@ mod tests {
         let six = "   1: 00000000000000000000000000000000:0050 00000000000000000000000000000000:0000 0A 0:0";
         let connected = "   2: 0100007F:1F91 0100007F:D2F0 01 00000000:00000000 00:00000000 00000000     0";
         let expected = [None, "127.0.0.1:8080".parse().ok(), "[::]:80".parse().ok(), None];
-        assert_eq!([header, four, six, connected].map(parse_listener), expected);
+        let listener = |line| parse_socket(line).filter(|it| it.is_listener).map(|it| it.local);
+        assert_eq!([header, four, six, connected].map(listener), expected);
+    }
+
+    #[test]
+    fn only_a_connection_from_outside_to_a_reachable_port_is_a_client() {
+        let found = Listeners { reachable_ports: [80].into(), ..Listeners::default() };
+        for (local, is_listener, is_client) in [
+            ("10.0.0.2:80", false, true),
+            ("[::ffff:10.0.0.2]:80", false, true),
+            ("0.0.0.0:80", true, false),
+            ("[::ffff:127.0.0.1]:80", false, false),
+            ("10.0.0.2:40000", false, false),
+        ] {
+            let socket = TcpSocket { local: local.parse().unwrap(), is_listener };
+            assert_eq!(has_clients(&[socket], &found), is_client, "{local}");
+        }
     }
 
     #[test]

@@ -160,6 +160,10 @@ pub struct Backup {
 }
 
 impl Backup {
+    pub fn await_nodes(&mut self) -> Result<(), SalvageError> {
+        self.salvaged_state.await_nodes()
+    }
+
     /// Returns the saved gateway pool, and a network of the host that conflicts with it.
     pub fn pool_conflict(&self, host_networks: &[ipnet::Ipv4Net]) -> Option<[ipnet::Ipv4Net; 2]> {
         let state = self.salvaged_state.capture();

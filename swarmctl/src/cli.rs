@@ -64,8 +64,8 @@ use crate::display::output::Format;
 pub use adopt::{AdoptArgs, DockerFacts};
 pub use build::{BuildArgs, BuildSecret, BuildSsh, ProgressFormat, SecretSource};
 pub use cluster::{
-    ClusterCommand, ContextCommand, InitArgs, NodeLossArgs, OperatorCommand, OperatorRole, Privileges,
-    ProxyArgs,
+    ClusterCommand, ClusterRestoreArgs, ContextCommand, InitArgs, NodeLossArgs, OperatorCommand,
+    OperatorRole, Privileges, ProxyArgs,
 };
 pub use cluster_backup::{BackupAccessArgs, BackupPlaceArgs, ClusterBackupArgs};
 pub use compose::{

@@ -91,7 +91,7 @@ impl FakeNode {
                 let result = ProbeResult { passed: true, ..ProbeResult::default() };
                 self.schedule(now, Event::Probed { task: assignment.task, kind, result });
             }
-            Operation::FindListeners { assignment, pid } => {
+            Operation::FindListeners { assignment, pid, .. } => {
                 let listeners =
                     Listeners { reachable_ports: assignment.watched_ports(), ..Listeners::default() };
                 self.schedule(now, Event::ListenersFound { task: assignment.task, pid, listeners });

@@ -40,6 +40,8 @@ pub struct Listeners {
     /// The ports that other hosts can connect to.
     pub reachable_ports: BTreeSet<u16>,
     pub loopback_ports: BTreeSet<u16>,
+    /// Whether a reachable port has a current or recent connection from outside. False unless the scan asked for it.
+    pub has_clients: bool,
 }
 
 impl Listeners {
@@ -154,7 +156,16 @@ impl PortWatch {
         self.check_expected_ports(found, assignment, context);
     }
 
+    /// Whether the next scan should look for clients, which costs a walk over all connections of the host. A task with
+    /// declared ports needs none, because its replacement must open those ports.
+    pub fn needs_clients(&self, assignment: &Assignment) -> bool {
+        !self.status.has_had_clients
+            && !self.status.listening_ports.is_empty()
+            && assignment.watched_ports().is_empty()
+    }
+
     pub fn record_listeners(&mut self, found: &Listeners, assignment: &Assignment, age: Duration) {
+        self.status.has_had_clients |= found.has_clients;
         let count = if assignment.reports_listeners { PortStatus::MAX_LISTENING_PORTS } else { 0 };
         let listening = found.reachable_ports.iter().copied().take(count).collect();
         let on_loopback =

@@ -256,7 +256,9 @@ impl Executor for LocalExecutor {
             Operation::Start(assignment, files) => containers::start(containers, assignment, files),
             Operation::RefreshFiles(assignment, files) => containers::refresh_files(node, assignment, files),
             Operation::Probe { assignment, kind, probe } => probe::start(node, assignment, kind, probe),
-            Operation::FindListeners { assignment, pid } => containers::find_listeners(node, assignment, pid),
+            Operation::FindListeners { assignment, pid, needs_clients } => {
+                containers::find_listeners(node, assignment, pid, needs_clients)
+            }
             Operation::CancelProbe { task, kind } => probe::cancel(&node, task, kind),
             Operation::Stop(assignment) => containers::stop(node, assignment),
             Operation::Kill(task) => containers::kill(&node, task),

@@ -89,7 +89,7 @@ impl Leader {
             own_node: config.node_id,
             planner: Planner::new(&observed.fleet, store, now),
             observed,
-            dispatcher: Dispatcher::new(term, store, now),
+            dispatcher: Dispatcher::new(term, store),
             registrations: Registrations::default(),
             shutdowns: NodeShutdowns::default(),
             transitions: ClusterTransitions::ALL_DIRTY,

@@ -29,6 +29,7 @@ pub(crate) mod cron;
 mod eviction;
 mod fence;
 mod handover;
+mod loopback_check;
 mod modes;
 mod one_shot;
 mod readiness;

@@ -5,12 +5,14 @@
 //! managers are rejected as removed nodes if they return. Entries that may be uncommitted are kept, because they may
 //! have been acknowledged.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use prost011::Message as _;
 use raft::eraftpb::{ConfState, Entry, HardState};
 use swarm_model::{
-    Availability, BackupSchedule, Cluster, DesiredState, Node, NodeId, NodeRole, Rebuild, STATE_FORMAT,
-    Timestamp,
+    Availability, BackupSchedule, Cluster, DesiredState, Node, NodeId, NodeRole, Rebuild, STATE_FORMAT, Task,
+    TaskId, Timestamp,
 };
 
 use crate::admission::node::{NewNode, new_node};
@@ -20,6 +22,8 @@ use crate::store::{
     checkpoint_time,
 };
 
+const NODE_WAIT_FORMAT: u32 = 16;
+
 /// The cluster state that was read from one manager's log or from a backup.
 #[derive(Debug)]
 pub struct SalvagedState {
@@ -27,6 +31,7 @@ pub struct SalvagedState {
     term: u64,
     /// The number of entries that are not known to be committed.
     pub uncommitted_entries: u64,
+    awaits_nodes: bool,
 }
 
 /// The node that becomes the only manager of the recovered cluster.
@@ -73,6 +78,8 @@ pub enum SalvageError {
     NoCluster,
     #[error("cannot recover the cluster on node {0}: the saved cluster state does not list it as a manager")]
     NotAManager(NodeId),
+    #[error("--wait-for-nodes needs a backup of a cluster whose nodes all ran release 0.4.0 or later")]
+    TooOldToAwaitNodes,
     #[error("the cluster has reached its maximum number of nodes")]
     NoFreeNodeIndex,
     #[error("cannot remove the other managers from the Raft membership")]
@@ -132,7 +139,7 @@ impl SalvagedState {
 
     fn new(store: Store, term: u64, uncommitted_entries: u64) -> Result<Self, SalvageError> {
         match store.cluster() {
-            Some(_) => Ok(Self { store, term, uncommitted_entries }),
+            Some(_) => Ok(Self { store, term, uncommitted_entries, awaits_nodes: false }),
             None => Err(SalvageError::NoCluster),
         }
     }
@@ -146,16 +153,22 @@ impl SalvagedState {
         self.store.capture(self.term)
     }
 
-    pub fn nodes(&self) -> impl Iterator<Item = &std::sync::Arc<Node>> {
+    pub fn nodes(&self) -> impl Iterator<Item = &Arc<Node>> {
         self.store.nodes()
     }
 
-    pub fn tasks(&self) -> impl Iterator<Item = &std::sync::Arc<swarm_model::Task>> {
+    pub fn tasks(&self) -> impl Iterator<Item = &Arc<Task>> {
         self.store.tasks()
     }
 
     pub fn managers(&self) -> impl Iterator<Item = &Node> {
         self.store.managers().filter(|node| node.raft_id.is_some()).map(|node| &**node)
+    }
+
+    /// Makes the recovered cluster [wait for its nodes](Cluster::awaits_nodes).
+    pub fn await_nodes(&mut self) -> Result<(), SalvageError> {
+        self.awaits_nodes = self.store.state_format() >= NODE_WAIT_FORMAT;
+        self.awaits_nodes.then_some(()).ok_or(SalvageError::TooOldToAwaitNodes)
     }
 
     /// Makes `survivor` the only manager. Fails if it exists but is not a manager, or is new and the cluster is full.
@@ -219,7 +232,12 @@ impl SalvagedState {
             SoleManager::New(new) => {
                 let mut actions = vec![Action::CreateNode(Box::new(self.new_manager_node(new, now)?))];
                 self.store.pause_dns_updates();
-                let writers = self.store.mark_owners_unverified().into_iter();
+                let mut writers = self.store.mark_owners_unverified();
+                if self.awaits_nodes {
+                    actions.push(Action::SetAwaitsNodes { awaits: true });
+                    writers.extend(self.volume_writers());
+                }
+                let writers = writers.into_iter();
                 actions
                     .extend(writers.map(|task| Action::SetDesired { task, desired: DesiredState::Shutdown }));
                 // The original cluster may still run, and its backups are stored under the same cluster ID.
@@ -237,6 +255,16 @@ impl SalvagedState {
         let others = self.managers().filter(|node| node.id != id).map(|node| node.id);
         actions.extend(others.map(|node| Action::RemoveNode { node }));
         Ok((id, actions))
+    }
+
+    fn volume_writers(&self) -> impl Iterator<Item = TaskId> {
+        let writes = |task: &&Arc<Task>| {
+            let known = self.store.service(task.service).zip(self.store.spec_of(task));
+            task.is_live()
+                && task.node.is_some()
+                && known.is_some_and(|(service, spec)| self.store.has_owned_volume(service, spec))
+        };
+        self.store.tasks().filter(writes).map(|it| it.id)
     }
 
     fn rebuild_actions(

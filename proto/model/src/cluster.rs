@@ -57,6 +57,9 @@ pub struct Cluster {
     /// How many numbered tags of each repository the image store keeps. 0 keeps all.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub image_retention: u32,
+    /// Whether the state is from a backup, and no volume is used until every node has reported its copies.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_nodes: bool,
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub data_port: DataPort,
     /// Nodes must replace tunnel keys that are older than this time. With `None`, they rotate on their own schedule.

@@ -137,8 +137,8 @@ pub use name::{
     is_swarm_file_name, is_swarm_service_name, service_prefixes,
 };
 pub use network::{
-    Endpoint, EndpointMode, Network, NetworkChange, NetworkService, NetworkSpec, NetworkTable, NetworksDelta,
-    StaticAddress, TaskNetwork, embed_in_ipv6, extract_ipv4, merge_rows,
+    AddressRelease, Endpoint, EndpointMode, Network, NetworkChange, NetworkService, NetworkSpec,
+    NetworkTable, NetworksDelta, StaticAddress, TaskNetwork, embed_in_ipv6, extract_ipv4, merge_rows,
 };
 pub use node::{
     Availability, EngineDescription, MAX_CERTIFICATE_LIFE, Node, NodeRole, NodeSpec, NodeState, Platform,

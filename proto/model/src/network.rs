@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddrV4};
 use std::sync::Arc;
+use std::time::Duration;
 
 use ipnet::{Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
@@ -26,6 +27,24 @@ pub struct Network {
     /// If set, each IPv4 address has a matching address in this subnet: see [`embed_in_ipv6`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ipv6_subnet: Option<Ipv6Net>,
+    /// The last release of each address, for as long as a node may have missed it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub releases: Arc<BTreeMap<Ipv4Addr, AddressRelease>>,
+}
+
+/// The end of a task's use of an address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AddressRelease {
+    pub service: ServiceId,
+    pub at: Timestamp,
+    /// The last time at which another service released the address.
+    pub earlier_at: Option<Timestamp>,
+}
+
+impl AddressRelease {
+    pub const FORMAT: u32 = 16;
+    /// A node without [`crate::Node::outdated_since`] knows every release that is this much older than the log's end.
+    pub const MAX_UNRECORDED_LAG: Duration = Duration::from_secs(10);
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -104,6 +123,12 @@ impl Network {
     pub fn is_assignable(&self, address: Ipv4Addr) -> bool {
         let is_edge = address == self.subnet.network() || address == self.subnet.broadcast();
         self.subnet.contains(&address) && !is_edge && address != self.gateway
+    }
+
+    /// Returns when a service other than `service` last released the address.
+    pub fn foreign_release(&self, address: Ipv4Addr, service: ServiceId) -> Option<Timestamp> {
+        let last = self.releases.get(&address)?;
+        if last.service == service { last.earlier_at } else { Some(last.at) }
     }
 
     /// Returns the next address, wrapping around at the end of the subnet.
@@ -272,6 +297,7 @@ mod tests {
             subnet,
             gateway: Ipv4Addr::new(10, 9, 0, 9),
             next_address: subnet.network(),
+            releases: Arc::default(),
             ipv6_subnet: None,
         };
         let around =

@@ -111,7 +111,7 @@ pub struct Node {
     /// Whether the leader counts the disk with the node's containers as lost.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_dead_disk: bool,
-    /// The node may know the addresses of tasks created since this time as those of other services.
+    /// The node may have missed the [releases](crate::Network::releases) of addresses from this time on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outdated_since: Option<Timestamp>,
     /// The node's active tunnel keys, oldest first. Without a key, no encrypted traffic reaches the node.

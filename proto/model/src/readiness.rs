@@ -65,6 +65,8 @@ pub struct PortStatus {
     pub awaits_expected: bool,
     /// Whether one of the expected ports has a listener only on a loopback address.
     pub expected_on_loopback: bool,
+    /// Whether a connection from outside the container was ever seen. Only tasks without declared ports report it.
+    pub has_had_clients: bool,
 }
 
 impl PortStatus {
@@ -88,6 +90,11 @@ impl TaskStatus {
     /// Whether the task waits for the ports of its predecessor. Its agent limits that wait, which fails no deployment.
     pub fn awaits_expected_ports(&self) -> bool {
         self.state == TaskState::Starting && self.ports.as_ref().is_some_and(|it| it.awaits_expected)
+    }
+
+    /// Whether the task listens on its predecessor's port only on localhost, and on no port that others can reach.
+    pub fn is_only_on_loopback(&self) -> bool {
+        self.ports.as_ref().is_some_and(|it| it.expected_on_loopback && it.listening_ports.is_empty())
     }
 
     pub fn listening_ports(&self) -> impl Iterator<Item = u16> {

@@ -28,6 +28,7 @@ messages! {
         listening_ports as listening: named("container port"),
         awaits_expected,
         expected_on_loopback,
+        has_had_clients,
     }
     WaivablePorts { routes: named("container port"), published: named("container port") }
 }

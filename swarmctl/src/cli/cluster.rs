@@ -265,24 +265,7 @@ pub enum ClusterCommand {
     /// List the cluster backups in a backup location, and show the schedule
     Backups(super::BackupPlaceArgs),
     /// Restore a cluster backup with this node as the only manager
-    Restore {
-        /// Backup file, or a backup location such as s3://BUCKET/PREFIX for its newest backup
-        file: std::path::PathBuf,
-        #[command(flatten)]
-        access: super::BackupAccessArgs,
-        /// Do not prompt for confirmation
-        #[arg(short, long)]
-        yes: bool,
-        /// Address at which other nodes reach this node [default: the source address of the default route]
-        #[arg(long, value_name = "HOST[:PORT]")]
-        advertise_addr: Option<String>,
-        /// Address for container traffic between nodes [default: the advertised address]
-        #[arg(long, value_name = "ADDRESS")]
-        data_path_addr: Option<String>,
-        /// Also remove the backup's workers from the cluster; use this if all machines are lost
-        #[arg(long)]
-        remove_workers: bool,
-    },
+    Restore(Box<ClusterRestoreArgs>),
     /// Rebuild a lost cluster on blank servers over SSH, with its images and volumes; repeat the command to resume
     Rebuild(Box<super::RebuildArgs>),
     /// Confirm that the original of a rebuilt cluster no longer runs, which resumes the backup schedules
@@ -351,4 +334,27 @@ pub enum ClusterCommand {
     Renew,
     /// Check this node and the cluster for problems
     Doctor(FormatArgs),
+}
+
+#[derive(Debug, Args)]
+pub struct ClusterRestoreArgs {
+    /// Backup file, or a backup location such as s3://BUCKET/PREFIX for its newest backup
+    pub file: std::path::PathBuf,
+    #[command(flatten)]
+    pub access: super::BackupAccessArgs,
+    /// Do not prompt for confirmation
+    #[arg(short, long)]
+    pub yes: bool,
+    /// Address at which other nodes reach this node [default: the source address of the default route]
+    #[arg(long, value_name = "HOST[:PORT]")]
+    pub advertise_addr: Option<String>,
+    /// Address for container traffic between nodes [default: the advertised address]
+    #[arg(long, value_name = "ADDRESS")]
+    pub data_path_addr: Option<String>,
+    /// Also remove the backup's workers from the cluster; use this if all machines are lost
+    #[arg(long)]
+    pub remove_workers: bool,
+    /// Stop services with volumes until every worker has reconnected, in case their data has changed nodes
+    #[arg(long, conflicts_with = "remove_workers")]
+    pub wait_for_nodes: bool,
 }

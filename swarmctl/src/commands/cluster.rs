@@ -55,12 +55,7 @@ pub async fn run(client: &Client, command: Command) -> Result<()> {
         Command::Unlock => autolock::unlock(client).await?,
         Command::Backup(args) => super::cluster_backups::run(client, *args).await?,
         Command::Backups(args) => super::cluster_backups::list(client, &args).await?,
-        Command::Restore { file, access, yes, advertise_addr, data_path_addr, remove_workers } => {
-            let [advertise_address, data_address] =
-                [advertise_addr, data_path_addr].map(Option::unwrap_or_default);
-            let header = v1::RestoreBegin { advertise_address, data_address, ..Default::default() };
-            recovery::restore(client, &file, &access, yes, header, remove_workers).await?;
-        }
+        Command::Restore(args) => recovery::restore(client, *args).await?,
         Command::ConfirmRebuild { yes } => super::cluster_backups::confirm_rebuild(client, yes).await?,
         Command::Recover { yes } => recovery::recover(client, yes).await?,
         Command::Join { token, managers, advertise_addr, data_path_addr } => {

@@ -17,7 +17,7 @@ use swarm_proto::v1;
 use tokio_stream::StreamExt;
 
 use self::source::ClusterBackup;
-use crate::cli::BackupAccessArgs;
+use crate::cli::ClusterRestoreArgs;
 use crate::connection::client::Client;
 use crate::display::atomic_file::AtomicFile;
 use crate::display::output::{format_size, rfc3339};
@@ -150,19 +150,25 @@ fn format_managers(managers: &[v1::ManagerSummary]) -> String {
     if shown.is_empty() { "none".to_owned() } else { shown.join(", ") }
 }
 
-pub async fn restore(
-    client: &Client,
-    path: &Path,
-    access: &BackupAccessArgs,
-    yes: bool,
-    begin: v1::RestoreBegin,
-    remove_workers: bool,
-) -> Result<()> {
-    let backup = ClusterBackup::find(path, access).await?;
+pub async fn restore(client: &Client, args: ClusterRestoreArgs) -> Result<()> {
+    let ClusterRestoreArgs {
+        file,
+        access,
+        yes,
+        advertise_addr,
+        data_path_addr,
+        remove_workers,
+        wait_for_nodes,
+    } = args;
+    let [advertise_address, data_address] = [advertise_addr, data_path_addr].map(Option::unwrap_or_default);
+    let begin = v1::RestoreBegin { advertise_address, data_address, wait_for_nodes, ..Default::default() };
+    let backup = ClusterBackup::find(&file, &access).await?;
     println!("Restoring {}:", backup.name);
     backup.print();
     let workers = if remove_workers {
         "All workers will be removed"
+    } else if wait_for_nodes {
+        "Services with volumes will stop until every worker has reconnected or been removed"
     } else {
         "Workers will reconnect automatically and keep their running tasks"
     };
@@ -171,8 +177,22 @@ pub async fn restore(
          listed above will be removed and must rejoin.\nMake sure that none of those managers is \
          still running."
     );
+    let state = backup.header.state.as_ref();
+    if !(wait_for_nodes || remove_workers)
+        && state.is_some_and(|it| it.nodes as usize > it.managers.len() + 1)
+    {
+        println!(
+            "If a service was relocated or restored on another node since this backup, add \
+             --wait-for-nodes. Otherwise it runs on outdated data until that node reconnects."
+        );
+    }
     confirm(yes)?;
     let response = backup.restore(client.local("cluster restore")?, begin).await?;
+    if wait_for_nodes && !response.waits_for_nodes {
+        eprintln!(
+            "Warning: this node's swarmd is too old for --wait-for-nodes, so services with volumes do not wait."
+        );
+    }
     let node = response.status.unwrap_or_default().node_id;
     println!("Restored: this node ({node}) is the only manager, at {}.", response.address);
     if remove_workers {

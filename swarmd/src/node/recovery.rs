@@ -93,6 +93,9 @@ impl Node {
     pub async fn restore(&self, upload: UploadedBackup) -> anyhow::Result<v1::RestoreResponse> {
         let UploadedBackup { options, mut backup } = upload;
         backup.is_rebuild = options.rebuild;
+        if options.wait_for_nodes {
+            backup.await_nodes()?;
+        }
         let addresses = address::resolve_addresses(&options.advertise_address, &options.data_address)?;
         if let Some([pool, used]) = backup.pool_conflict(&swarm_network::host_networks()?) {
             anyhow::bail!(
@@ -110,7 +113,12 @@ impl Node {
             Membership::create_cluster(&self.config, record, engine, source, &self.router).await?;
         info!(node.id = %membership.credentials().identity().node, "cluster restored");
         self.set_membership(membership).await;
-        Ok(v1::RestoreResponse { state: Some(state), status: None, address: advertise.to_string() })
+        Ok(v1::RestoreResponse {
+            state: Some(state),
+            status: None,
+            address: advertise.to_string(),
+            waits_for_nodes: options.wait_for_nodes,
+        })
     }
 
     /// Returns the plan for continuing with this node as the only manager, and carries it out if `confirmed`. Fails,

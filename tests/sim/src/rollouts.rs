@@ -51,11 +51,12 @@ impl Rollout<'_> {
         self.submit(shape.deployment(first))?;
         self.await_state(StackState::Done)?;
         self.visitors.are_present = !matches!(shape.event, SiteEvent::QuietBadRelease);
-        self.wait(5)?;
+        // Without requests, a release is judged by the clients that the agents look for twice a minute.
+        self.wait(if shape.hides_requests { 35 } else { 5 })?;
         self.crash_at = shape.leader_crash.map(|delay| self.world.now + delay);
         let next = Version { number: 2, ..first };
         match shape.event {
-            SiteEvent::GoodRelease => self.release_without_errors(next),
+            SiteEvent::GoodRelease | SiteEvent::PrivateWorker => self.release_without_errors(next),
             SiteEvent::MemberUpdate => self.release_without_errors(Version { database: 2, ..first }),
             SiteEvent::ScaleDown => {
                 self.release_without_errors(Version { replicas: shape.replicas, ..first })
@@ -76,7 +77,8 @@ impl Rollout<'_> {
             }
             SiteEvent::LoopbackRelease => {
                 self.release(Version { is_on_loopback: true, ..next }, StackState::RolledBack)?;
-                self.check_errors(ERROR_SECONDS[1])
+                let has_old_task = shape.starts_first || shape.replicas > 1;
+                self.check_errors(if has_old_task { 0 } else { ERROR_SECONDS[1] })
             }
             SiteEvent::MaintenancePage => self.show_maintenance_page(next),
             SiteEvent::QuietBadRelease => self.fail_late(Version { schema: 0, ..next }),
@@ -308,6 +310,24 @@ mod tests {
     fn a_loopback_listener_gets_no_requests_beside_an_old_task() {
         assert_holds(700_313, SiteEvent::LoopbackRelease);
         assert_holds(703_447, SiteEvent::LoopbackRelease);
+    }
+
+    #[test]
+    fn a_loopback_listener_fails_its_update_only_if_it_has_clients() {
+        let kind = |it: Shape| {
+            (it.event == SiteEvent::PrivateWorker, it.hides_requests, it.starts_first, it.replicas)
+        };
+        let mut seen = std::collections::BTreeSet::new();
+        for seed in 0..4_000 {
+            let shape = Shape::draw(&SimRng::new(seed, "rollout"));
+            if matches!(shape.event, SiteEvent::LoopbackRelease | SiteEvent::PrivateWorker)
+                && shape.leader_crash.is_none()
+                && seen.insert(kind(shape))
+            {
+                assert_holds(seed, shape.event);
+            }
+        }
+        assert_eq!(seen.len(), 12);
     }
 
     #[test]

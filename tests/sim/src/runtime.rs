@@ -105,6 +105,7 @@ pub struct FakeRuntime {
     failed_pulls: BTreeMap<TaskId, u32>,
     /// The tasks whose health check failed after it had passed.
     pub unhealthy: BTreeSet<TaskId>,
+    pub tasks_with_clients: BTreeSet<TaskId>,
     last_pid: u32,
 }
 
@@ -136,6 +137,7 @@ impl FakeRuntime {
             violations: Vec::new(),
             failed_pulls: BTreeMap::new(),
             unhealthy: BTreeSet::new(),
+            tasks_with_clients: BTreeSet::new(),
             last_pid: 100,
         }
     }
@@ -219,8 +221,9 @@ impl FakeRuntime {
                 };
                 notify(Event::Probed { task: assignment.task, kind, result })
             }
-            Operation::FindListeners { assignment, pid } => {
-                let (task, listeners) = (assignment.task, self.listeners(now, assignment.task));
+            Operation::FindListeners { assignment, pid, needs_clients } => {
+                let (task, mut listeners) = (assignment.task, self.listeners(now, assignment.task));
+                listeners.has_clients = needs_clients && self.tasks_with_clients.contains(&task);
                 notify(Event::ListenersFound { task, pid, listeners })
             }
             Operation::Stop(assignment) => self.stop(&assignment),

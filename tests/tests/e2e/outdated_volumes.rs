@@ -28,10 +28,12 @@ fn cluster_with_backup() -> (Cluster, String) {
 }
 
 /// Replaces the manager with node 4, which has another address.
-fn restore(cluster: &mut Cluster, backup: &str) {
+fn restore(cluster: &mut Cluster, backup: &str, flags: &str) {
     cluster.crash_host(1);
-    let address = cluster.address(4).to_string();
-    let output = cluster.ctl_at(4, &["cluster", "restore", "--yes", "--advertise-addr", &address, backup]);
+    let address = cluster.address(4);
+    let output =
+        cluster.ctl_at(4, &format!("cluster restore --yes --advertise-addr {address} '{backup}' {flags}"));
+    assert_eq!(output.stdout.contains("add --wait-for-nodes"), flags.is_empty(), "{output:?}");
     assert!(output.code == 0 && output.stdout.contains("cluster join --token"), "{output:?}");
 }
 
@@ -53,7 +55,7 @@ fn a_failover_since_the_backup_is_detected_before_the_service_starts() {
     cluster.restart(2);
     cluster.wait_node(2, "Ready");
 
-    restore(&mut cluster, &backup);
+    restore(&mut cluster, &backup, "");
     point_at_new_manager(&cluster, 2);
     cluster.wait_text(4, "service ps --no-trunc db", 0, "waiting for node node-3");
     point_at_new_manager(&cluster, 3);
@@ -68,7 +70,7 @@ fn a_failover_since_the_backup_is_detected_before_the_service_starts() {
 #[test]
 fn without_a_failover_the_service_restarts_on_its_owner() {
     let (mut cluster, backup) = cluster_with_backup();
-    restore(&mut cluster, &backup);
+    restore(&mut cluster, &backup, "");
     for number in [2, 3] {
         point_at_new_manager(&cluster, number);
     }
@@ -76,30 +78,83 @@ fn without_a_failover_the_service_restarts_on_its_owner() {
     cluster.wait_text(4, "volume ls --format {{.Node}}", 0, "node-2");
 }
 
-#[test]
-fn newer_data_from_a_relocation_since_the_backup_is_reported_and_protected() {
-    let mut cluster = Cluster::with(Options { nodes: 4, spares: 1, ..Options::default() }).with_busybox();
+/// Runs `db` with a single volume and `kv` with a per-slot volume on node 2, and returns a backup of that state.
+fn cluster_with_plain_volumes() -> (Cluster, String) {
+    let cluster = Cluster::with(Options { nodes: 4, spares: 1, ..Options::default() }).with_busybox();
     cluster.ctl_ok("node update --availability pause node-3");
     for (name, source) in [("db", "data"), ("kv", "kv-{{.Task.Slot}}")] {
         cluster.ctl_ok(&format!(
-            "service create --name {name} --stop-signal KILL --constraint node.role==worker --mount source={source},target=/data busybox:1"
+            "service create --name {name} --stop-signal KILL --constraint node.role==worker --mount source={source},target=/data \
+             busybox:1 sh -c 'echo started >> /data/starts; exec sleep 1000'"
         ));
     }
     cluster.ctl_ok("node update --availability active node-3");
     let backup = cluster.path("state.backup");
     cluster.ctl_ok(&format!("cluster backup '{backup}' --images"));
+    (cluster, backup)
+}
+
+fn relocate_to_node_3(cluster: &Cluster) {
     cluster.ctl_ok("node update --availability drain node-2");
     for name in ["db", "kv"] {
         cluster.ctl_ok(&format!("service relocate --yes {name} --slot 1"));
         cluster.ctl_ok(&["exec", name, "sh", "-c", "echo newer > /data/file"]);
     }
+}
 
+#[test]
+fn a_restore_that_waits_for_its_nodes_never_runs_a_relocated_service_on_outdated_data() {
+    let (mut cluster, backup) = cluster_with_plain_volumes();
+    relocate_to_node_3(&cluster);
+    restore(&mut cluster, &backup, "--wait-for-nodes");
+    point_at_new_manager(&cluster, 2);
+    for name in ["db", "kv"] {
+        cluster.wait_text(4, &format!("service ps --no-trunc {name}"), 0, "waiting for node node-3");
+    }
+    cluster.wait_text(4, "status", 1, "swarmctl node rm --force node-3");
+    point_at_new_manager(&cluster, 3);
+    for (name, volume) in [("db", "data"), ("kv", "kv-1")] {
+        cluster.wait_text(4, "status", 1, &format!("swarmctl volume move --adopt {volume} node-3"));
+        let starts = fs::read_to_string(cluster.data(2).join("volumes").join(volume).join("starts"));
+        assert_eq!(starts.unwrap(), "started\n", "{name} never ran on the outdated data");
+        cluster.wait_text(4, &format!("volume move --adopt {volume} node-3"), 0, "is on node-3");
+        cluster.wait_text(4, &format!("exec {name} cat /data/file"), 0, "newer");
+    }
+    cluster.wait_text(4, "status", 0, "");
+}
+
+#[test]
+fn the_wait_for_nodes_ends_for_good_when_the_absent_node_is_removed() {
+    let (mut cluster, backup) = cluster_with_plain_volumes();
+    restore(&mut cluster, &backup, "--wait-for-nodes");
+    point_at_new_manager(&cluster, 2);
+    cluster.wait_text(4, "service ps --no-trunc db", 0, "waiting for node node-3");
+    cluster.wait_text(4, "node rm --force node-3", 0, "");
+    for name in ["db", "kv"] {
+        cluster.wait_text(4, &format!("exec {name} cat /data/starts"), 0, "started started");
+    }
+    // A later leader does not wait for a node that is away.
+    cluster.wait_text(
+        4,
+        "service create --name own --constraint node.role==manager --mount source=own,target=/data busybox:1",
+        0,
+        "",
+    );
+    cluster.crash_host(2);
+    cluster.restart(4);
+    cluster.wait_text(4, "service update --force own", 0, "");
+}
+
+#[test]
+fn newer_data_from_a_relocation_since_the_backup_is_reported_and_protected() {
+    let (mut cluster, backup) = cluster_with_plain_volumes();
+    relocate_to_node_3(&cluster);
     cluster.run_on(4, "ip route add 10.192.4.0/24 dev lo");
     cluster
         .ctl_at(4, &format!("cluster restore --yes --advertise-addr {} '{backup}'", cluster.address(4)))
         .assert_exit(1, "gateway pool");
     cluster.run_on(4, "ip route del 10.192.4.0/24 dev lo");
-    restore(&mut cluster, &backup);
+    restore(&mut cluster, &backup, "");
     for number in [2, 3] {
         point_at_new_manager(&cluster, number);
     }

@@ -18,7 +18,9 @@ impl AgentCore {
             return;
         };
         if let Some(pid) = entry.status.pid {
-            self.operations.push(Operation::FindListeners { assignment: Arc::clone(&entry.assignment), pid });
+            let (assignment, needs_clients) =
+                (Arc::clone(&entry.assignment), entry.ports.needs_clients(&entry.assignment));
+            self.operations.push(Operation::FindListeners { assignment, pid, needs_clients });
         }
     }
 

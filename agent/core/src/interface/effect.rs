@@ -89,6 +89,7 @@ pub enum Operation {
     FindListeners {
         assignment: Arc<Assignment>,
         pid: u32,
+        needs_clients: bool,
     },
     /// Cancel the probe and kill all processes that it started.
     CancelProbe {

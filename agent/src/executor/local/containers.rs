@@ -111,9 +111,14 @@ pub(super) fn start(containers: Arc<Containers>, assignment: Arc<Assignment>, fi
     });
 }
 
-pub(super) fn find_listeners(node: Arc<LocalNode>, assignment: Arc<Assignment>, pid: u32) {
+pub(super) fn find_listeners(
+    node: Arc<LocalNode>,
+    assignment: Arc<Assignment>,
+    pid: u32,
+    needs_clients: bool,
+) {
     node.task_tracker.clone().spawn(async move {
-        let listeners = crate::listeners::find_listeners(&assignment, pid.cast_signed()).await;
+        let listeners = crate::listeners::find_listeners(&assignment, pid.cast_signed(), needs_clients).await;
         node.events.send(Event::ListenersFound { task: assignment.task, pid, listeners }).await;
     });
 }

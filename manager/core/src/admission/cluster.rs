@@ -93,6 +93,7 @@ impl Command for Box<CreateCluster> {
             health_port: 0,
             trash_retention: None,
             image_retention: 0,
+            awaits_nodes: false,
             alert_webhook: None,
             alert_format: swarm_model::AlertFormat::Json,
             announced_problems: [].into(),

@@ -75,8 +75,18 @@ impl Command for CreateNetwork {
         let (subnet, gateway) = (Network::default_subnet(0), Ipv4Addr::UNSPECIFIED);
         let (version, created_at, next_address) = (0, admission.now, gateway);
         let ipv6_subnet = None;
-        let network =
-            Network { id, number: 0, version, created_at, spec, subnet, gateway, next_address, ipv6_subnet };
+        let network = Network {
+            id,
+            number: 0,
+            version,
+            created_at,
+            spec,
+            subnet,
+            gateway,
+            next_address,
+            ipv6_subnet,
+            releases: Default::default(),
+        };
         let action = Action::CreateNetwork(Box::new(network));
         Ok(AdmissionDecision::propose_one(action, CommandSubject::Network(id)))
     }

@@ -70,14 +70,14 @@ pub(crate) type BackendSelector<'a> =
     &'a dyn Fn(NetworkId, ServiceId) -> (BTreeSet<Ipv4Addr>, BTreeSet<SocketAddrV4>);
 
 impl NetworkDispatcher {
-    pub fn new(epoch: u64, store: &Store, now: Timestamp) -> Self {
+    pub fn new(epoch: u64, store: &Store) -> Self {
         Self {
             epoch,
             last_version: 0,
             members: BTreeMap::new(),
             removed_services: BTreeMap::new(),
             held_ports: HeldPorts::new(),
-            released: ReleasedAddresses::new(store, now),
+            released: ReleasedAddresses::new(store),
             guarded_rows: BTreeSet::new(),
             are_reused_rows_dirty: false,
             nodes: BTreeMap::new(),
@@ -111,7 +111,7 @@ impl NetworkDispatcher {
     }
 
     /// Adds a task to its networks, or removes it if it has exited or was deleted from the store.
-    pub fn set_task(&mut self, task: &Task, is_present: bool) {
+    pub fn set_task(&mut self, task: &Task, is_present: bool, store: &Store) {
         let Some(node) = task.node else { return };
         for (network, address) in &task.networks {
             let members = self.members.entry(*network).or_default();
@@ -134,8 +134,11 @@ impl NetworkDispatcher {
             }
             if changed && is_present {
                 self.mark_removed_rows(*network);
-            } else if changed {
-                self.released.record((*network, *address), task.service, self.pending_version());
+            } else if changed
+                && let Some(release) = store.network(*network).and_then(|it| it.releases.get(address))
+            {
+                let nodes = self.members.get(network).into_iter().flat_map(BTreeMap::keys);
+                self.released.record(nodes.copied(), release.at);
             }
         }
     }
@@ -225,22 +228,20 @@ impl NetworkDispatcher {
         let Some(sync) = self.nodes.get_mut(&node) else { return };
         if version.epoch == self.epoch && sync.sent_version == Some(version.number) {
             sync.acked_version = version.number;
-            let is_current = sync.pending_changes.is_empty();
-            let was_outdated = self.released.acknowledge(node, version.number, is_current);
-            self.are_reused_rows_dirty |= was_outdated && !self.guarded_rows.is_empty();
-            if is_current {
+            self.are_reused_rows_dirty |= self.released.acknowledge(node) && !self.guarded_rows.is_empty();
+            if sync.pending_changes.is_empty() {
                 self.pending_nodes.remove(&node);
             }
         }
     }
 
     /// Returns the actions that tell later leaders which nodes have outdated tables.
-    pub fn outdated_actions(&self) -> impl Iterator<Item = Action> {
-        self.released.outdated_actions()
+    pub fn outdated_actions(&mut self, now: Timestamp) -> Vec<Action> {
+        self.released.outdated_actions(now)
     }
 
-    pub fn outdated_proposed(&mut self) {
-        self.released.outdated_proposed();
+    pub fn outdated_proposed(&mut self, actions: &[Action]) {
+        self.released.record_proposed(actions);
     }
 
     /// Returns the version that every connected node has, or `u64::MAX` if all are up to date.
@@ -272,11 +273,10 @@ impl NetworkDispatcher {
         if due.is_empty() {
             return;
         }
-        self.released.prune(&self.members);
         let mut rows = RowCache {
             store,
             select_backends,
-            released: &mut self.released,
+            released: &self.released,
             members: &self.members,
             guarded_rows: &mut self.guarded_rows,
             held_ports: &self.held_ports,
@@ -284,7 +284,7 @@ impl NetworkDispatcher {
             tables: BTreeMap::new(),
         };
         let mut entries = 0;
-        for node in due {
+        for &node in &due {
             let Some(sync) = self.nodes.get_mut(&node) else { continue };
             self.last_version += 1;
             let changed = std::mem::take(&mut sync.pending_changes);
@@ -305,6 +305,7 @@ impl NetworkDispatcher {
             let message = ManagerMessage::Networks(delta);
             effects.push(Effect::Session { session: sync.session, message });
         }
+        due.into_iter().for_each(|node| self.released.record_sent(node));
         let cost = Duration::from_micros(entries * 1_000_000 / MAX_ENTRIES_PER_SECOND);
         self.next_send_at = now + cost.min(MAX_SEND_INTERVAL);
     }
@@ -334,7 +335,7 @@ struct RowCache<'a> {
     store: &'a Store,
     select_backends: BackendSelector<'a>,
     held_ports: &'a HeldPorts,
-    released: &'a mut ReleasedAddresses,
+    released: &'a ReleasedAddresses,
     members: &'a BTreeMap<NetworkId, BTreeMap<NodeId, BTreeSet<TaskId>>>,
     guarded_rows: &'a mut BTreeSet<(NetworkId, Ipv4Addr)>,
     services: BTreeMap<(NetworkId, ServiceId), Option<NetworkService>>,
@@ -399,23 +400,20 @@ impl RowCache<'_> {
         address: Ipv4Addr,
         task: &Task,
     ) -> Option<swarm_model::Endpoint> {
-        let (key, members) = ((network.id, address), self.members.get(&network.id));
-        let nodes = members.into_iter().flat_map(BTreeMap::keys).copied();
-        let mut outdated = self.released.outdated_nodes(key, task.service, nodes);
-        outdated.extend(self.released.unheard_nodes(key, task, self.store));
         // The clients of a static address mean whatever has that address.
         let is_static =
             |it: &ServiceSpec| it.task.container.chosen_addresses.contains_key(&network.spec.name);
-        outdated.retain(|node| {
-            Some(*node) != task.node
-                && members.is_some_and(|it| it.contains_key(node))
-                && !self.store.spec_of(task).is_some_and(is_static)
-        });
-        for node in &outdated {
-            self.guarded_rows.insert(key);
-            self.released.record_outdated(*node, task);
+        let release = network
+            .foreign_release(address, task.service)
+            .filter(|_| !self.store.spec_of(task).is_some_and(is_static));
+        let mut outdated_nodes = BTreeSet::new();
+        if let Some((at, members)) = release.zip(self.members.get(&network.id)) {
+            let outdated = members
+                .keys()
+                .filter(|it| Some(**it) != task.node && self.released.may_have_missed(**it, at));
+            outdated_nodes.extend(outdated.filter_map(|it| Some(self.store.node(*it)?.index)));
         }
-        let outdated_nodes = outdated.into_iter().filter_map(|it| Some(self.store.node(it)?.index)).collect();
+        self.guarded_rows.extend((!outdated_nodes.is_empty()).then_some((network.id, address)));
         build_endpoint(self.store, task, outdated_nodes)
     }
 

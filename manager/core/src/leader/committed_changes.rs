@@ -58,7 +58,7 @@ impl Leader {
             StoreChange::TaskForgotten(task) => {
                 self.refresh_serving(task.id, cx);
                 self.observed.tasks.forget(task.id);
-                self.dispatcher.task_forgotten(task);
+                self.dispatcher.task_forgotten(task, store);
                 self.planner.task_forgotten(task, store);
                 cx.change_tracker
                     .record_removal(Change::TaskRemoved { task: task.id, service: task.service });

@@ -53,12 +53,12 @@ pub(crate) struct Dispatcher {
 }
 
 impl Dispatcher {
-    pub fn new(term: u64, store: &Store, now: Timestamp) -> Self {
+    pub fn new(term: u64, store: &Store) -> Self {
         let mut dispatcher = Self {
             assignments: Assignments::new(term),
             files: FileDispatcher::new(term),
             mesh: Mesh::new(term),
-            networks: NetworkDispatcher::new(term, store, now),
+            networks: NetworkDispatcher::new(term, store),
             routes: Routes::new(term, store),
             auth_targets: route_rows::auth_targets(store),
             drain_gates: DrainGates::default(),
@@ -75,7 +75,7 @@ impl Dispatcher {
         store.nodes().for_each(|node| mesh.set_node(node.index, node.engine.data_address, &node.tunnel_keys));
         store.services().for_each(|it| mesh.set_service(it.id, &it.ports, it.spec.session_affinity, &[]));
         store.terminating_services().for_each(|service| networks.add_removed_service(service, store));
-        store.tasks().for_each(|task| networks.set_task(task, task.outcome.is_none()));
+        store.tasks().for_each(|task| networks.set_task(task, task.outcome.is_none(), store));
         store.tasks().for_each(|task| dispatcher.lost_tasks.record(task));
         dispatcher
     }
@@ -148,12 +148,12 @@ impl Dispatcher {
         self.networks.acknowledge(node, version);
     }
 
-    pub fn outdated_node_actions(&self) -> impl Iterator<Item = Action> {
-        self.networks.outdated_actions()
+    pub fn outdated_node_actions(&mut self, now: Timestamp) -> Vec<Action> {
+        self.networks.outdated_actions(now)
     }
 
-    pub fn outdated_nodes_proposed(&mut self) {
-        self.networks.outdated_proposed();
+    pub fn outdated_nodes_proposed(&mut self, actions: &[Action]) {
+        self.networks.outdated_proposed(actions);
     }
 
     pub fn acknowledge_routes(&mut self, node: NodeId, applied: RoutesApplied) {
@@ -204,7 +204,14 @@ impl Dispatcher {
 
     pub fn observed_pull(&self, task: TaskId) -> Option<ObservedStatus<'_>> {
         let (status, since) = self.assignments.image_pulls.for_task(task)?.status.as_ref()?;
-        Some(ObservedStatus { status, since: *since, ran_since: None, crash: None, open_ports: None })
+        Some(ObservedStatus {
+            status,
+            since: *since,
+            ran_since: None,
+            crash: None,
+            open_ports: None,
+            has_had_clients: false,
+        })
     }
 
     /// Handles the status of an image pull, or of a task that the node must remove because it is not assigned to it.

@@ -267,12 +267,6 @@ fn has_silent_task(service: &Service, observed: &ObservedState, store: &Store) -
     })
 }
 
-/// Whether the task listens on its predecessor's port only on localhost, and on no port that others can reach.
-fn is_unreachable(task: &Task, observed: &ObservedState) -> bool {
-    let ports = observed.tasks.get(task.id).and_then(|it| it.status.ports.as_ref());
-    ports.is_some_and(|it| it.expected_on_loopback && it.listening_ports.is_empty())
-}
-
 /// One service's trial, with its running tasks.
 struct Release<'s> {
     service: &'s Service,
@@ -394,10 +388,10 @@ impl Release<'_> {
                 &trial.standby_tasks | &(&trial.suspect_tasks & &ids(&self.old))
             }
         };
-        if !ids(&self.old).is_subset(&trial.idle_tasks) {
-            trial
-                .idle_tasks
-                .extend(self.new.iter().filter(|it| is_unreachable(it, observed)).map(|it| it.id));
+        let is_unreachable =
+            |it: &&Task| observed.tasks.get(it.id).is_some_and(|it| it.status.is_only_on_loopback());
+        if self.new.iter().any(is_unreachable) {
+            trial.idle_tasks = &trial.idle_tasks - &ids(&self.old);
         }
     }
 }

@@ -295,6 +295,7 @@ impl Leader {
             known.is_some_and(TaskStatus::awaits_ports),
             known.is_some_and(|it| it.ports != status.ports || it.failing_check != status.failing_check),
         );
+        let was_on_loopback = known.is_some_and(TaskStatus::is_only_on_loopback);
         let has_advanced = match self.observed.tasks.record_status(id, status, cx.now) {
             StatusChange::Stale => return,
             StatusChange::DetailsOnly => false,
@@ -311,6 +312,9 @@ impl Leader {
         if are_ports_new {
             self.dispatcher.mark_task_routes(task, store);
             self.planner.wake_if_awaiting_start(task.service);
+        }
+        if are_ports_new && was_on_loopback {
+            self.planner.mark_dirty(task);
         }
         if awaited_ports && state == TaskState::Running {
             // The task now listens on its ports, so a stack deployment that timed out waiting for it may still succeed.

@@ -219,8 +219,9 @@ impl ManagerCore {
         let Some(leader) = &mut self.leader else { return };
         let downtime = leader.shutdowns.downtime_actions(&leader.observed, &self.store);
         let mut reported = leader.registrations.description_actions();
+        leader.observed.volumes.check_node_wait(&self.store);
         reported.extend(leader.observed.volumes.copy_actions());
-        let outdated = Vec::from_iter(leader.dispatcher.outdated_node_actions());
+        let outdated = leader.dispatcher.outdated_node_actions(self.now);
         let actions = leader.plan_actions(
             &self.store,
             &self.pending_writes.claims,
@@ -239,8 +240,8 @@ impl ManagerCore {
             leader.registrations.descriptions_proposed();
             leader.observed.volumes.clear_copy_actions();
         }
-        if !outdated.is_empty() && self.propose(outdated).is_ok() {
-            self.leader.iter_mut().for_each(|it| it.dispatcher.outdated_nodes_proposed());
+        if !outdated.is_empty() && self.propose(outdated.clone()).is_ok() {
+            self.leader.iter_mut().for_each(|it| it.dispatcher.outdated_nodes_proposed(&outdated));
         }
         if actions.is_empty() {
             return;

@@ -45,6 +45,9 @@ pub(crate) struct ObservedVolumes {
     pub first_starts: BTreeSet<TaskId>,
     /// The tasks that run on a volume of which another node has newer data.
     outdated_writers: BTreeSet<TaskId>,
+    /// While the cluster [awaits its nodes](swarm_model::Cluster::awaits_nodes), those that have not reported.
+    awaited_nodes: Option<BTreeSet<NodeId>>,
+    ends_node_wait: bool,
     /// Whether to search again for volumes that must move because their node is drained together with its data.
     pub drain_check_due: bool,
     /// For each volume that lacks a standby copy, the reason why no node can hold the copy.
@@ -60,6 +63,10 @@ impl ObservedVolumes {
             busy_volumes: named(is_busy),
             with_warm_copies: named(uses_warm_copies),
             drain_check_due: true,
+            awaited_nodes: store
+                .cluster()
+                .filter(|it| it.awaits_nodes)
+                .map(|_| store.nodes().map(|it| it.id).collect()),
             ..Self::default()
         }
     }
@@ -166,9 +173,26 @@ impl ObservedVolumes {
         holders.find(|node| volume.owner_unverified && !self.has_reported(*node))
     }
 
+    /// Returns a node that has not reported since `cluster restore --wait-for-nodes`.
+    pub fn awaited_node(&self) -> Option<NodeId> {
+        self.awaited_nodes.as_ref()?.first().copied()
+    }
+
+    /// The wait lasts until no volume is outdated, because a new leader would not know of a newer copy at first.
+    pub fn check_node_wait(&mut self, store: &Store) {
+        if self.awaited_nodes.as_ref().is_some_and(BTreeSet::is_empty)
+            && store.volumes().all(|it| self.node_with_newer_copy(it).is_none())
+            && self.newer_slot_copies(store).is_empty()
+        {
+            (self.awaited_nodes, self.ends_node_wait) = (None, true);
+        }
+    }
+
     /// Whether another node has, or may have, newer data than the owner.
     pub fn may_be_outdated(&self, volume: &Volume) -> bool {
-        self.node_with_newer_copy(volume).is_some() || self.unreported_copy_node(volume).is_some()
+        self.node_with_newer_copy(volume).is_some()
+            || self.unreported_copy_node(volume).is_some()
+            || volume.owner.node.and(self.awaited_node()).is_some()
     }
 
     /// Whether this report is the node's first, or can change the result of [`Self::node_with_newer_copy`].
@@ -230,6 +254,7 @@ impl ObservedVolumes {
         self.drain_check_due |=
             self.nodes.get(&node).is_none_or(|before| !before.sizes.keys().eq(volumes.sizes.keys()));
         self.nodes.insert(node, volumes);
+        self.awaited_nodes.iter_mut().for_each(|it| it.retain(|it| *it != node));
     }
 
     /// Returns the volumes that are being moved or removed, or that have stale copies.
@@ -312,6 +337,7 @@ impl ObservedVolumes {
         deleted
             .map(|(node, volume, epoch)| Action::ForgetCopy { volume, node, epoch })
             .chain(found.map(|(node, volume)| Action::RecordCopy { volume, node }))
+            .chain(self.ends_node_wait.then_some(Action::SetAwaitsNodes { awaits: false }))
             .chain(self.first_starts.iter().map(|task| Action::RecordStart { task: *task }))
             .chain(
                 self.outdated_writers.iter().map(|task| Action::SetDesired {
@@ -327,10 +353,12 @@ impl ObservedVolumes {
         self.discovered_copies.clear();
         self.first_starts.clear();
         self.outdated_writers.clear();
+        self.ends_node_wait = false;
     }
 
     pub fn forget_node(&mut self, node: NodeId) {
         self.nodes.remove(&node);
+        self.awaited_nodes.iter_mut().for_each(|it| it.retain(|it| *it != node));
         self.deleted_but_listed.retain(|(copy_node, _)| *copy_node != node);
         self.session_changed(node);
     }

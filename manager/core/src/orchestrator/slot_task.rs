@@ -101,6 +101,11 @@ impl<'a> SlotTask<'a> {
         self.running_since().is_some()
     }
 
+    pub fn has_had_clients(&self) -> bool {
+        self.observed.is_some_and(|it| it.has_had_clients)
+            || self.outcome.as_ref().is_some_and(|it| it.has_had_clients)
+    }
+
     /// Of several tasks that could serve until a replacement runs, the one with the highest key stays.
     pub fn keep_sort_key(&self) -> impl Ord + use<> {
         (self.is_running(), !self.is_bad, self.age_sort_key())

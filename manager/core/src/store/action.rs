@@ -473,6 +473,9 @@ pub(crate) enum Action {
     SetImageRetention {
         tags: u32,
     },
+    SetAwaitsNodes {
+        awaits: bool,
+    },
     /// Records that the first container of a service or volume has started, so that its node has data from now on.
     RecordStart {
         task: TaskId,

@@ -13,6 +13,7 @@ mod networks;
 mod nodes;
 mod operators;
 mod recovered;
+mod released_addresses;
 mod replica_addresses;
 mod restores;
 mod services;
@@ -188,6 +189,7 @@ impl Store {
                 self.update_cluster(stamp, |cluster| cluster.bind_paths = paths)
             }
             Action::SetImageRetention { tags } => self.update_cluster(stamp, |it| it.image_retention = tags),
+            Action::SetAwaitsNodes { awaits } => self.update_cluster(stamp, |it| it.awaits_nodes = awaits),
             Action::SetTrashRetention { retention } => {
                 self.update_cluster(stamp, |cluster| cluster.trash_retention = Some(retention))
             }

@@ -53,7 +53,8 @@
 //!   and unset variables, which clients omit in older formats (`empty_values` in the model).
 //! - 16: the conversion of transient mounts; expected ports and second tries; groups of warm volumes; DNS names;
 //!   dead disks; restores on the leader; verified volumes; held jobs; the images that a cluster backup lacks;
-//!   images with several platforms; the retention of tags; the restarts of finished tasks.
+//!   images with several platforms; the retention of tags; the restarts and clients of finished tasks; released
+//!   addresses; the wait for nodes after a restore.
 
 #[macro_use]
 mod macros;
@@ -117,6 +118,7 @@ enums! {
         #[since(9, "cluster update --health-port")] SetHealthPort { port },
         #[since(15, "cluster update --trash-retention")] SetTrashRetention { retention },
         #[since(16, "cluster update --image-retention")] SetImageRetention { tags },
+        #[since(16, "cluster restore --wait-for-nodes")] SetAwaitsNodes { awaits },
         #[since(14, "the proxy settings of cluster update")] SetProxy { settings },
         #[since(14, "these settings of docker swarm")] SetDockerSettings { settings },
         #[since(14, "cluster backup --every")] SetClusterBackups { schedule },
@@ -437,6 +439,7 @@ structs! {
         #[since(14, "permanent start failures")] is_unstartable,
         #[since(14, "typed failure causes")] cause,
         #[since(15, "served ports")] served_ports,
+        #[since(16, "")] has_had_clients,
         #[since(16, "")] restarts
     }
     ContainerRestarts { count, short_runs, is_waiting, last_exit_code, last_oom_killed }
@@ -465,6 +468,7 @@ structs! {
         #[since(9, "cluster update --health-port")] health_port,
         #[since(15, "cluster update --trash-retention")] trash_retention,
         #[since(16, "cluster update --image-retention")] image_retention,
+        #[since(16, "cluster restore --wait-for-nodes")] awaits_nodes,
         #[since(10, "cluster init --data-path-port")] data_port,
         #[since(10, "cluster update --renew-network-keys")] tunnel_keys_since,
         #[since(10, "cluster update --encrypt-networks")] encryption,
@@ -602,8 +606,10 @@ enums! {
 structs! {
     Network {
         id, number, version, created_at, spec, subnet, gateway, next_address,
-        #[since(9, "network create --ipv6")] ipv6_subnet
+        #[since(9, "network create --ipv6")] ipv6_subnet,
+        #[since(16, "")] releases
     }
+    AddressRelease { service, at, earlier_at }
     NetworkSpec {
         #[since(13, "a name that Docker Swarm does not accept", needs_newer_name_rule)] name,
         labels, subnet, gateway, mtu, internal, attachable,

@@ -38,6 +38,7 @@ pub(crate) fn cluster() -> Cluster {
         health_port: 0,
         trash_retention: None,
         image_retention: 0,
+        awaits_nodes: false,
         alert_webhook: None,
         alert_format: swarm_model::AlertFormat::Json,
         announced_problems: [].into(),
@@ -275,6 +276,7 @@ impl ActionGenerator {
             subnet: Network::default_subnet(0),
             gateway: unspecified,
             next_address: unspecified,
+            releases: Default::default(),
         }))
     }
 

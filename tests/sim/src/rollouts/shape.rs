@@ -16,6 +16,7 @@ pub const MEMBERS: [&str; 3] = ["shop_db1", "shop_db2", "shop_db3"];
 pub const DATABASE_PORT: u16 = 2_379;
 pub const NETWORK: &str = "shop_net";
 const FRONT_PORT: u16 = 80;
+const METRICS_PORT: u16 = 9_100;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SiteEvent {
@@ -31,6 +32,8 @@ pub enum SiteEvent {
     UnavailableFront,
     /// The new tasks listen only on localhost.
     LoopbackRelease,
+    /// A good release, in which a worker moves a port that has no clients to localhost.
+    PrivateWorker,
     /// The new version answers with 503 on purpose.
     MaintenancePage,
     /// A bad release gets its first visitor after the deployment.
@@ -53,6 +56,8 @@ pub enum Migrator {
 pub struct Shape {
     pub event: SiteEvent,
     pub has_front: bool,
+    /// Whether the managers know nothing of the visitors' requests, as behind a published port.
+    pub hides_requests: bool,
     /// Whether the front end keeps its connection to a task for as long as that task listens.
     pub keeps_connections: bool,
     /// Whether each release of the application also replaces the front end.
@@ -115,9 +120,15 @@ impl Shape {
         // With a route on the application, the generated releases cover a loopback listener.
         let has_front = pick(rng, "front", &[true, true, false]) || event == LoopbackRelease;
         let blames_front = event == BadRelease && has_front && rng.substream("culprit").per_mille(250);
+        let event = match event {
+            BadRelease if blames_front => UnavailableFront,
+            GoodRelease if rng.substream("worker").per_mille(300) => PrivateWorker,
+            event => event,
+        };
         Self {
-            event: if blames_front { UnavailableFront } else { event },
+            event,
             has_front,
+            hides_requests: event == LoopbackRelease && flip("hidden"),
             keeps_connections: has_front && flip("keep-alive"),
             rebuilds_front: flip("rebuild"),
             depends_on: pick(
@@ -173,6 +184,7 @@ impl Shape {
         front.task.container.env =
             vec![format!("UPSTREAM={port}"), format!("NUMBER={}", number * u64::from(self.rebuilds_front))];
         front.task.container.env.extend(version.has_unavailable_front.then(|| "UNAVAILABLE=1".to_owned()));
+        front.readiness.ignores_requests = self.hides_requests;
         front.depends_on.extend(self.depends_on.map(|it| (APP.to_owned(), dependency(it))));
         let (routed, routed_port) = if self.has_front { (&mut front, FRONT_PORT) } else { (&mut app, port) };
         routed.routes = vec![route("shop.test", "/", routed_port)];
@@ -183,7 +195,14 @@ impl Shape {
             member
         });
         let members = members.iter().filter(|_| self.event == SiteEvent::MemberUpdate);
-        let services: Vec<_> = members.chain([&app]).chain(self.has_front.then_some(&front)).collect();
+        let worker = (self.event == SiteEvent::PrivateWorker).then(|| {
+            let behaviour = if number == 1 { listens(METRICS_PORT) } else { Behaviour::ListensOnLoopback };
+            let mut worker = server("shop_worker", self.replicas, behaviour);
+            worker.update.order = order;
+            worker
+        });
+        let services: Vec<_> =
+            members.chain(&worker).chain([&app]).chain(self.has_front.then_some(&front)).collect();
         let mut spec = stack(STACK, &services);
         spec.networks = vec![NetworkSpec { name: NETWORK.to_owned(), ..NetworkSpec::default() }];
         deploy_request(&spec)

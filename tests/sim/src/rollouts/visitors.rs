@@ -76,6 +76,7 @@ impl Visitors {
     /// Advances the world to the next request, and sends it with those that wait.
     pub fn step(&mut self, world: &mut World) {
         world.run_for(Duration::from_secs(1) / self.shape.requests_per_second);
+        let mut reached = BTreeSet::new();
         for arrived_at in
             std::mem::take(&mut self.waiting).into_iter().chain(self.are_present.then_some(world.now))
         {
@@ -89,6 +90,7 @@ impl Visitors {
                 }
                 Attempt::Held | Attempt::Refused | Attempt::Unavailable => false,
                 Attempt::Reached(app) => {
+                    reached.insert(app.task);
                     let age = world.now.since(*self.first_requests.entry(app.task).or_insert(world.now));
                     variable(app, "SCHEMA=") == self.schema && age.as_secs() >= variable(app, "WARM_UP=")
                 }
@@ -101,6 +103,7 @@ impl Visitors {
                 self.disturbed_at = world.now;
             }
         }
+        world.hosts.iter_mut().for_each(|it| it.runtime.tasks_with_clients.extend(&reached));
         if world.now.since(self.reported_at) >= Duration::from_secs(1) {
             self.report(world);
         }

@@ -480,3 +480,67 @@ fn a_cut_off_node_is_kept_from_the_addresses_that_it_knows_as_another_services()
         assert!(is_open(&world), "{is_connected}, {changes:?}");
     }
 }
+
+#[test]
+fn a_reused_address_stays_closed_whenever_the_leader_dies() {
+    let delays = (0..30).step_by(2).chain([1_000, 20_000]).map(Duration::from_millis);
+    let cases = delays.flat_map(|it| [(it, false, 1), (it, true, 1), (it, false, 15), (it, true, 15)]);
+    for (crash_delay, keeps_address, free_seconds) in cases {
+        let mut world = TestWorld::with_agents(210, 3, 2);
+        let id = create_network(&mut world, "small", Some("10.9.0.0/28")).network.id;
+        let on_host = |name, replicas, host: usize| {
+            let mut spec =
+                ServiceSpec { endpoint_mode: EndpointMode::Dnsrr, ..service_on(name, replicas, &["small"]) };
+            spec.task.placement.constraints = vec![specs::constraint(&format!("node.hostname==host-{host}"))];
+            spec.on_node_loss = Some(swarm_model::OnNodeLoss::Wait);
+            (spec.task.restart.in_place, spec.update.order) =
+                (keeps_address && name == "new", Some(swarm_model::UpdateOrder::StopFirst));
+            spec
+        };
+        assert_eq!(on_host("new", 1, 0).keeps_address(), keeps_address);
+        world.create(&on_host("new", 0, 0));
+        for (name, replicas, host) in [("client", 1, 1), ("old", 2, 0), ("other", 5, 0)] {
+            world.run_service(&on_host(name, replicas, host), replicas as usize);
+        }
+        // These tasks take the remaining addresses that were never used.
+        for replicas in [0, 5, 0] {
+            world.update(on_host("other", replicas, 0).into());
+            world.run_for(Duration::from_secs(5));
+        }
+        world.run_for(Duration::from_secs(2));
+        let (known, index) =
+            (world.agents[1].networks[&id].clone(), world.node(world.agents[1].node).node.index);
+        world.stop_agent(1);
+        world.update(on_host("old", 0, 0).into());
+        world.run_for(Duration::from_secs(free_seconds));
+        let new = world.update(on_host("new", 1, 0).into()).service.id;
+        world.run_for(crash_delay);
+        for _ in 0..2 {
+            world.change_leader();
+            world.run_for(Duration::from_secs(15));
+            let endpoints = &world.agents[0].networks[&id].endpoints;
+            assert!(endpoints.values().any(|it| it.service == new));
+            for (address, endpoint) in endpoints {
+                assert_eq!(known.endpoints[address].service != endpoint.service, endpoint.service == new);
+                let expected = BTreeSet::from_iter((endpoint.service == new).then_some(index));
+                assert_eq!(
+                    endpoint.outdated_nodes, expected,
+                    "{crash_delay:?} {keeps_address} {free_seconds}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn the_releases_that_all_nodes_know_are_forgotten() {
+    let mut world = TestWorld::with_agents(211, 1, 2);
+    create_network(&mut world, "app", Some("10.9.0.0/23"));
+    world.create(&service_on("web", 0, &["app"]));
+    for replicas in [10, 0].into_iter().cycle().take(40) {
+        world.update(service_on("web", replicas, &["app"]).into());
+        world.run_for(Duration::from_secs(10));
+    }
+    let network = world.query(GetNetwork("app".to_owned())).expect("it is there").network;
+    assert!((10..=32).contains(&network.releases.len()), "{}", network.releases.len());
+}

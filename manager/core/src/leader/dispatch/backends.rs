@@ -180,7 +180,7 @@ impl Dispatcher {
 /// A task that is not healthy is a last resort on all its ports.
 fn is_healthy(task: &Task, observed: &ObservedState, store: &Store) -> bool {
     let status = observed.tasks.get(task.id).map(|it| &it.status);
-    !status.is_some_and(|it| it.has_missing_port() || it.awaits_expected_ports())
+    !status.is_some_and(|it| it.has_missing_port() || it.awaits_expected_ports() || it.is_only_on_loopback())
         && !observed.tasks.is_unhealthy(task.id)
         && !observed.releases.is_idle(task)
         && !store.service(task.service).is_some_and(|service| {

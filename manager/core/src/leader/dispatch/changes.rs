@@ -160,7 +160,7 @@ impl Dispatcher {
     }
 
     pub fn task_created(&mut self, task: &Task, store: &Store) {
-        self.networks.set_task(task, true);
+        self.networks.set_task(task, true, store);
         self.mark_assignment(task.id, store);
         self.mark_obsolete_layers(task, store);
     }
@@ -181,9 +181,9 @@ impl Dispatcher {
             self.routes.mark_ended_task(task, store);
         }
         if before.networks != task.networks {
-            self.networks.set_task(before, false);
+            self.networks.set_task(before, false, store);
         }
-        self.networks.set_task(task, task.outcome.is_none());
+        self.networks.set_task(task, task.outcome.is_none(), store);
         let served = observed.serving.is_backend(task.id);
         let is_serving_changed = self.refresh_serving(task.id, observed, cx);
         let stops = before.desired <= DesiredState::Running && task.desired > DesiredState::Running;
@@ -221,10 +221,10 @@ impl Dispatcher {
         }
     }
 
-    pub fn task_forgotten(&mut self, task: &Task) {
+    pub fn task_forgotten(&mut self, task: &Task, store: &Store) {
         self.assignments.end_pull(task.id);
         self.drain_gates.release(task.id);
-        self.networks.set_task(task, false);
+        self.networks.set_task(task, false, store);
         // Resend the service's network rows, because deleting the task may have freed its reserved address.
         self.mark_task_networks(task);
         if let Some(node) = task.node {

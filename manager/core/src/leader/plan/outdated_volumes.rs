@@ -3,10 +3,11 @@
 //! A state from a cluster backup can name an owner that has since been replaced, e.g. by a failover to a warm copy. Only the nodes
 //! know that, from the epochs of the tasks that they ran.
 
-use swarm_model::{NodeState, Service, ServiceSpec, TaskId};
+use swarm_model::{NodeId, NodeState, Service, ServiceSpec, TaskId};
 
 use super::PlanDraft;
 use crate::scheduler::reason::BlockReason;
+use crate::store::Store;
 
 /// Returns why none of the tasks may be placed. If only some slots are outdated, their tasks are removed from `tasks`.
 pub(super) fn outdated_data_reason(
@@ -15,7 +16,28 @@ pub(super) fn outdated_data_reason(
     tasks: &mut Vec<TaskId>,
     draft: &mut PlanDraft<'_>,
 ) -> Option<BlockReason> {
-    outdated_volume_reason(spec, draft).or_else(|| drop_outdated_slots(service, tasks, draft))
+    outdated_volume_reason(spec, draft)
+        .or_else(|| {
+            let node = draft
+                .observed
+                .volumes
+                .awaited_node()
+                .filter(|_| draft.store.has_owned_volume(service, spec))?;
+            waiting_reason(node, "the service's data may have moved there", draft.store)
+        })
+        .or_else(|| drop_outdated_slots(service, tasks, draft))
+}
+
+fn waiting_reason(node: NodeId, cause: &str, store: &Store) -> Option<BlockReason> {
+    let holder = store.node_argument(store.node(node)?);
+    let summary = format!("waiting for node {holder}: {cause} after the cluster backup was made");
+    let remove = format!("swarmctl node rm --force {holder}");
+    let reason = BlockReason::new(summary).suggest("to check whether the node is up", "swarmctl node ls");
+    Some(reason.suggest_with_caution(
+        "if the node is permanently lost",
+        remove,
+        "abandons any newer data on that node",
+    ))
 }
 
 /// Returns why a task of the spec must not be placed on the owner of its volumes, if there is a reason.
@@ -37,18 +59,8 @@ fn outdated_volume_reason(spec: &ServiceSpec, draft: &PlanDraft<'_>) -> Option<B
         if reports.node_with_newer_copy(volume).is_some() {
             return Some(BlockReason::new(format!("another node has a newer copy of volume {name}")));
         }
-        let holder = store.node_argument(store.node(reports.unreported_copy_node(volume)?)?);
-        let summary = format!(
-            "waiting for node {holder}: volume {name} may have failed over to its warm \
-             (standby) copy there after the cluster backup was made"
-        );
-        let remove = format!("swarmctl node rm --force {holder}");
-        let reason = BlockReason::new(summary).suggest("to check whether the node is up", "swarmctl node ls");
-        Some(reason.suggest_with_caution(
-            "if the node is permanently lost",
-            remove,
-            "abandons any newer data on that node",
-        ))
+        let cause = format!("volume {name} may have failed over to its warm (standby) copy there");
+        waiting_reason(reports.unreported_copy_node(volume)?, &cause, store)
     })
 }
 

@@ -163,6 +163,7 @@ impl Planner {
             since: observed.since,
             ran_since: observed.running_since,
             open_ports: Some(&observed.last_open_ports),
+            has_had_clients: observed.has_had_clients,
             crash: observed.crash.filter(|crash| !is_crash_tolerated(crash, &record.service, store)),
         });
         let observed = observed.or_else(|| draft.dispatcher.observed_pull(task.id));

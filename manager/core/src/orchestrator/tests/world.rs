@@ -221,6 +221,7 @@ impl World {
             observed: self.observed.get(&task.id).map(|observed| ObservedStatus {
                 crash: None,
                 open_ports: None,
+                has_had_clients: false,
                 status: &observed.status,
                 since: observed.since,
                 ran_since: observed.ran_since,

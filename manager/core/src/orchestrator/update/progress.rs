@@ -14,7 +14,7 @@ use crate::orchestrator::restart::{self, RestartDecision};
 use crate::orchestrator::slot::Slot;
 use crate::orchestrator::slot_task::SlotTask;
 use crate::orchestrator::target_spec::{TargetSpec, UpdatePhase, adds_slots, has_autoscaled_minimum};
-use crate::orchestrator::{NodeCondition, SpareCapacity, crash_reason, standby};
+use crate::orchestrator::{NodeCondition, SpareCapacity, crash_reason, loopback_check, standby};
 
 #[derive(Debug, Default)]
 pub(in crate::orchestrator) struct UpdateProgress {
@@ -150,7 +150,13 @@ impl UpdateProgress {
             self.awaits_verdict = verdict == RequestVerdict::Unfinished
                 || standby::awaits_reconnections(slots, target, builder);
         }
-        verdict
+        match loopback_check::judge(slots, target, builder) {
+            RequestVerdict::NoObjection => verdict,
+            loopback => {
+                self.standby_task = loopback_check::kept_task(slots, target).or(self.standby_task);
+                if matches!(loopback, RequestVerdict::Failed(_)) { loopback } else { verdict.max(loopback) }
+            }
+        }
     }
 
     fn count_slot(&mut self, index: usize, slot: &Slot<'_>, stage: SlotStage) {

@@ -47,6 +47,7 @@ impl Store {
             rewind_service(Arc::make_mut(&mut record.service), now);
         }
         self.rewind_downtimes(now);
+        self.rewind_releases(now);
         last
     }
 

@@ -39,6 +39,7 @@ impl Store {
             changes.extend(displaced);
             if task.networks != before.networks {
                 self.indexes.release_address(&before);
+                self.record_releases(&before);
                 self.put_task(Arc::new(task));
                 changes.push(StoreChange::TaskUpdated(before));
             }

@@ -184,6 +184,7 @@ impl Store {
     fn reclaim_address(&mut self, network: NetworkId, address: Ipv4Addr) -> Option<StoreChange> {
         let before = self.task_by_address(network, address)?.clone();
         self.indexes.release_network_address(network, &before);
+        self.record_releases(&before);
         Arc::make_mut(self.tables.tasks.get_mut(&before.id)?).networks.remove(&network);
         Some(StoreChange::TaskUpdated(before))
     }

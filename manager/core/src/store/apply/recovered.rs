@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use swarm_model::{NodeId, Preview, RestoredPreview, TaskId, Timestamp, Volume};
+use swarm_model::{NodeId, Preview, RestoredPreview, Service, ServiceSpec, TaskId, Timestamp, Volume};
 
 use crate::store::Store;
 
@@ -51,6 +51,12 @@ impl Store {
             }
         }
         writers
+    }
+
+    /// Whether the tasks of `spec` mount a volume that belongs to one node, and so can have changed nodes.
+    pub fn has_owned_volume(&self, service: &Service, spec: &ServiceSpec) -> bool {
+        self.single_node_volumes(spec).any(|it| it.owner.node.is_some())
+            || service.data.keys().any(|slot| spec.volumes_of_slot(*slot).next().is_some())
     }
 
     /// A restored cluster may be a rehearsal, which must not point the original's names at itself.

@@ -122,6 +122,7 @@ impl Store {
         changed.networks.extend(reserved);
         if changed.networks != task.networks {
             self.indexes.release_address(&task);
+            self.record_releases(&task);
             self.put_task(Arc::new(changed));
         }
         self.reserve_replica_addresses(task.service);

@@ -204,6 +204,7 @@ impl Store {
         changed.version = stamp.index;
         let ended = Arc::clone(task);
         self.indexes.release_address(&before);
+        self.record_releases(&before);
         self.release_lost_addresses(&ended);
         if ended.outcome.as_ref().is_some_and(|end| end.state == swarm_model::TaskState::Complete) {
             self.record_kinds(ended.service);
@@ -219,6 +220,7 @@ impl Store {
         self.mark_written_if_started(id);
         let task = self.tables.tasks.remove_row(&id).ok_or(ApplyError::NotFound("task"))?;
         self.indexes.remove_task(&task);
+        self.record_releases(&task);
         self.release_lost_addresses(&task);
         Ok(StoreChange::TaskForgotten(task))
     }

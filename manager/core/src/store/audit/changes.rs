@@ -56,6 +56,7 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
         | Action::RecordDowntime { .. }
         | Action::RecordDeadDisk { .. }
         | Action::SetOutdatedSince { .. }
+        | Action::SetAwaitsNodes { .. }
         | Action::SetDesired { .. }
         | Action::SetUnleased { .. }
         | Action::SetAsleep { .. }

@@ -66,7 +66,7 @@ pub(super) fn parse_event(session: SessionId, words: &[&str]) -> Event {
             Event::Started { task: task(t), result: Err(StartFailure::Failed(error.join(" "))) }
         }
         ["listening", t] => {
-            let listeners = crate::Listeners { reachable_ports: [80].into(), loopback_ports: [].into() };
+            let listeners = crate::Listeners { reachable_ports: [80].into(), ..Default::default() };
             Event::ListenersFound { task: task(t), pid: 7, listeners }
         }
         ["paused", t] => Event::PauseChanged { task: task(t), pid: 7, is_paused: true },
