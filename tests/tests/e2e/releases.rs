@@ -111,6 +111,37 @@ fn connections_wait_for_an_internal_task_and_the_verdict_waits_for_an_exec() {
     cluster.finish();
 }
 
+const PUBLISHED_FRONT_AND_APP: &str = r"
+services:
+  front:
+    image: busybox:1
+    command: busybox nc -ll -p 80 -e busybox nc app 80
+    stop_signal: KILL
+    ports: ['8080:80']
+  app:
+    image: busybox:1
+    command: sh -c 'SERVE'
+    stop_signal: KILL
+    deploy: {replicas: 2, update_config: {order: stop-first, failure_action: rollback}}
+";
+
+#[test]
+fn a_release_that_moves_a_used_port_to_localhost_is_rolled_back_without_a_route() {
+    let cluster = Cluster::start(1).with_busybox();
+    let up = |address: &str| {
+        let file = cluster.directory().join("shop.yaml");
+        let text = PUBLISHED_FRONT_AND_APP.replace("SERVE", &format!("{SERVE} {address}"));
+        std::fs::write(&file, text).expect("the file is written");
+        cluster.ctl(&format!("up --monitor -p shop -f '{}'", file.display()))
+    };
+    let visit = || try_get(cluster.endpoint(1, 8080));
+    up("80").assert_exit(0, "");
+    eventually("the site works", visit);
+    let is_ok = || visit().is_ok_and(|it| it.contains("ok"));
+    assert_eq!(failures_during(is_ok, || up("127.0.0.1:80").assert_exit(4, "only on localhost")), 0);
+    cluster.finish();
+}
+
 #[test]
 fn connections_to_a_published_port_wait_while_its_only_task_is_replaced() {
     let cluster = Cluster::start(2).with_busybox();
