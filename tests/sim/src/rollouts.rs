@@ -75,11 +75,7 @@ impl Rollout<'_> {
                 self.release(Version { has_unavailable_front: true, ..next }, StackState::RolledBack)?;
                 self.check_errors(ERROR_SECONDS[1])
             }
-            SiteEvent::LoopbackRelease => {
-                self.release(Version { is_on_loopback: true, ..next }, StackState::RolledBack)?;
-                let has_old_task = shape.starts_first || shape.replicas > 1;
-                self.check_errors(if has_old_task { 0 } else { ERROR_SECONDS[1] })
-            }
+            SiteEvent::LoopbackRelease => self.release_on_loopback(Version { is_on_loopback: true, ..next }),
             SiteEvent::MaintenancePage => self.show_maintenance_page(next),
             SiteEvent::QuietBadRelease => self.fail_late(Version { schema: 0, ..next }),
             SiteEvent::CrashingRelease => self.fail_late(Version { crashes: true, ..next }),
@@ -101,6 +97,17 @@ impl Rollout<'_> {
     fn release_without_errors(&mut self, version: Version) -> Checked {
         self.release(version, StackState::Done)?;
         self.check_errors(0)
+    }
+
+    fn release_on_loopback(&mut self, mut version: Version) -> Checked {
+        let (shape, mut limit) = (self.shape, ERROR_SECONDS[1]);
+        if shape.repeats_fault {
+            self.submit(shape.deployment(version))?;
+            self.wait(10)?;
+            (version.number, limit) = (3, limit + 10);
+        }
+        self.release(version, StackState::RolledBack)?;
+        self.check_errors(if shape.starts_first || shape.replicas > 1 { 0 } else { limit })
     }
 
     /// The page stays only behind a front end.
@@ -315,7 +322,13 @@ mod tests {
     #[test]
     fn a_loopback_listener_fails_its_update_only_if_it_has_clients() {
         let kind = |it: Shape| {
-            (it.event == SiteEvent::PrivateWorker, it.hides_requests, it.starts_first, it.replicas)
+            (
+                it.event == SiteEvent::PrivateWorker,
+                it.hides_requests,
+                it.repeats_fault,
+                it.starts_first,
+                it.replicas,
+            )
         };
         let mut seen = std::collections::BTreeSet::new();
         for seed in 0..4_000 {
@@ -327,7 +340,7 @@ mod tests {
                 assert_holds(seed, shape.event);
             }
         }
-        assert_eq!(seen.len(), 12);
+        assert_eq!(seen.len(), 20);
     }
 
     #[test]

@@ -69,7 +69,7 @@ pub struct UnmetDependency {
 #[derive(Debug, Clone, Copy)]
 pub struct TaskInput<'a> {
     pub task: &'a Task,
-    /// Whether the task is ejected or unhealthy, or its version fails requests. Such a task is removed first.
+    /// Whether the task is ejected, unhealthy or unreachable, or its version fails requests. Such a task goes first.
     pub is_bad: bool,
     /// `None` until the agent has reported the task.
     pub observed: Option<ObservedStatus<'a>>,

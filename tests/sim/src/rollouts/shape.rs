@@ -58,6 +58,8 @@ pub struct Shape {
     pub has_front: bool,
     /// Whether the managers know nothing of the visitors' requests, as behind a published port.
     pub hides_requests: bool,
+    /// Whether a second release with the same fault supersedes a loopback release.
+    pub repeats_fault: bool,
     /// Whether the front end keeps its connection to a task for as long as that task listens.
     pub keeps_connections: bool,
     /// Whether each release of the application also replaces the front end.
@@ -129,6 +131,7 @@ impl Shape {
             event,
             has_front,
             hides_requests: event == LoopbackRelease && flip("hidden"),
+            repeats_fault: event == LoopbackRelease && rng.substream("repeat").per_mille(300),
             keeps_connections: has_front && flip("keep-alive"),
             rebuilds_front: flip("rebuild"),
             depends_on: pick(

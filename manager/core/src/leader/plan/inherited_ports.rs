@@ -75,8 +75,12 @@ impl<'a> PortInheritance<'a> {
         let predecessor =
             tasks.max_by_key(|task| (observed.serving.is_running(task.id), task.created_at, task.id));
         let mut ports = predecessor.map(|it| observed.usual_ports(it)).unwrap_or_default();
-        // A bad version that listens on nothing has inherited the ports of the version that now returns.
-        if let Some(task) = predecessor.filter(|it| ports.is_empty() && self.is_return(it.revision, revision))
+        // A bad or unproven version that listens on nothing has inherited the ports of the last good one.
+        let is_unproven = |task: &Task| {
+            service.rollback_revision().is_some_and(|it| !self.has_same_tasks(task.revision, it))
+        };
+        if let Some(task) = predecessor
+            .filter(|it| ports.is_empty() && (is_unproven(it) || self.is_return(it.revision, revision)))
         {
             ports.clone_from(&task.expected_ports);
         }

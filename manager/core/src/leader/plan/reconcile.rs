@@ -174,6 +174,7 @@ impl Planner {
         let primary = primary_state(draft.observed, task, &record.service, store);
         let is_bad = draft.observed.ejections.evidence(task).next().is_some()
             || draft.observed.tasks.is_unhealthy(task.id)
+            || observed.is_some_and(|it| it.status.is_only_on_loopback())
             || draft.observed.releases.is_suspect(task)
             || orchestrator::fails_requests(&record.service, task.revision);
         TaskInput {
