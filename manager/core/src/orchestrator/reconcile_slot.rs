@@ -166,7 +166,11 @@ pub(super) fn start_prepared_tasks(
     // A job never counts as having run before, so each of its runs waits for dependencies without a time limit.
     let ran_before = !target.service.spec.mode.is_job() && slot.tasks.iter().any(SlotTask::has_run);
     let dependency = builder.dependency_waits.start_blocker.clone().filter(|_| !slot.has_running_task());
-    let ready = |task: &&mut SlotTask<'_>| task.is_live() && task.desired == DesiredState::Ready;
+    let needs_node = slot.runs_without_its_data();
+    let ready = |task: &&mut SlotTask<'_>| {
+        let is_on_node = task.node.is_some() && task.observed.is_some();
+        task.is_live() && task.desired == DesiredState::Ready && (is_on_node || !needs_node)
+    };
     for task in slot.tasks.iter_mut().filter(ready) {
         if awaits_restart_delay(task, target, builder) {
             builder.add_reason(StatusReason::RestartDelayed { slot: number, restarts: task.restarts });

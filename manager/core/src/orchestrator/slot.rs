@@ -198,6 +198,13 @@ impl<'a> Slot<'a> {
         });
     }
 
+    /// Whether a task runs on a node from which the slot's data was taken. Its replacement can still be placed there,
+    /// which returns the data to that node, so it must not start before it has a node.
+    pub fn runs_without_its_data(&self) -> bool {
+        self.live_tasks()
+            .any(|it| it.desired == DesiredState::Running && it.data_location == DataLocation::Elsewhere)
+    }
+
     /// Adds a task and stops all other tasks except `keep`.
     ///
     /// The new task is prepared but not started if it must wait for old tasks to exit (stop-first), for its service's
@@ -214,7 +221,8 @@ impl<'a> Slot<'a> {
             UpdateOrder::StopFirst => self.tasks.iter().any(SlotTask::is_stopping),
             UpdateOrder::StartFirst => false,
         } || builder.dependency_waits.start_blocker.is_some() && !self.has_running_task()
-            || builder.is_sidecar;
+            || builder.is_sidecar
+            || self.runs_without_its_data();
         let desired =
             if waits || params.not_before.is_some() { DesiredState::Ready } else { DesiredState::Running };
         self.add_task(builder, desired, params);

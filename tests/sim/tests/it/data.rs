@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_manager_core::api::{RelocateService, RemoveNode, RemoveService};
-use swarm_model::{Availability, MountKind, NodeId, OnNodeLoss, PortMode, Protocol, TaskState};
+use swarm_model::{Availability, DesiredState, MountKind, NodeId, OnNodeLoss, PortMode, Protocol, TaskState};
 use swarm_sim::script::TestWorld;
 use swarm_sim::script::specs::{self, database, with_volumes};
 
@@ -87,6 +87,28 @@ fn database_waits_for_its_lost_node_until_it_is_relocated() {
         world.agents[host].tasks().values().all(|entry| entry.state.is_final())
     });
     assert_ne!(world.service("db").service.data_node(1), Some(home));
+}
+
+#[test]
+fn a_relocated_database_never_runs_twice_on_a_node_that_returns() {
+    let mut world = TestWorld::with_agents(53, 1, 1);
+    world.run_service(&database(), 1);
+    world.stop_agent(0);
+    world.run_for(Duration::from_secs(60));
+    world.command(RelocateService { service: "db".to_owned(), slots: vec![1] }).unwrap();
+    world.run_for(Duration::from_secs(5));
+    let may_start = |world: &mut TestWorld| {
+        let tasks = world.tasks("db");
+        assert!(tasks.len() > 1, "the task has a replacement");
+        tasks.iter().filter(|it| it.task.is_live() && it.task.desired == DesiredState::Running).count()
+    };
+    assert!(may_start(&mut world) <= 1, "a replacement without a node may get that of the old task");
+    world.restart_agent(0);
+    for _ in 0..1_000 {
+        world.run_for(Duration::from_millis(1));
+        assert!(world.agents[0].tasks().values().filter(|it| it.state == TaskState::Running).count() <= 1);
+    }
+    world.wait_running("db", 1);
 }
 
 /// Guards against a return to the first node's older data, which would lose the writes made elsewhere.
