@@ -154,9 +154,12 @@ impl World {
             ObjectKind::Stack => {
                 committed.stacks.get(id).is_some_and(|it| it.status.state == StackState::Failed)
             }
-            ObjectKind::Volume => {
-                committed.volumes.get(id).is_some_and(|it| it.copies.len() < it.warm_copies as usize)
-            }
+            ObjectKind::Volume => committed.volumes.get(id).is_some_and(|volume| {
+                // No volume fails over to a node that is paused or drained.
+                let nodes = volume.copies.keys().filter_map(|it| committed.nodes.get(it));
+                nodes.filter(|it| it.spec.availability == Availability::Active).count()
+                    < volume.warm_copies as usize
+            }),
             ObjectKind::Operator
             | ObjectKind::Image
             | ObjectKind::Task
