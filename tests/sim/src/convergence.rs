@@ -93,7 +93,7 @@ impl World {
         for _ in 0..MAX_REBALANCE_ROUNDS {
             let before = self.committed.applied;
             self.run_for(REBALANCE_ROUND);
-            imbalance = self.find_imbalance();
+            imbalance = self.find_imbalance(|service, node| !self.may_lack_memory(service, node));
             if imbalance.is_none() && self.committed.applied == before {
                 return;
             }
@@ -119,7 +119,7 @@ impl World {
     }
 
     /// Describes a service that has at least two more tasks on one node than on another node with capacity.
-    fn find_imbalance(&self) -> Option<String> {
+    fn find_imbalance(&self, has_memory: impl Fn(&Service, &Node) -> bool) -> Option<String> {
         // Sidecars and their primary tasks are not rebalanced.
         let shares = |service: &Service| {
             let name = Some(service.spec.name.as_str());
@@ -141,7 +141,7 @@ impl World {
             let target = nodes().find(|node| {
                 on(node) + 2 <= max_count
                     && self.fits_on_node(service, task, node)
-                    && !self.may_lack_memory(service, node)
+                    && has_memory(service, node)
             })?;
             Some(format!(
                 "{} has {max_count} tasks on one node and {} on {}",
@@ -241,7 +241,23 @@ impl World {
         }
         self.compare_all_stores();
         if !waits && self.committed.volumes.values().all(|volume| volume.moving.is_none()) {
+            if self.may_have_outdated_peaks() && self.find_imbalance(|_, _| true).is_some() {
+                self.forget_memory_peaks();
+            }
             self.run_drill();
+        }
+    }
+
+    /// Restarts the leader. A peak that only it remembers may delay a move, which a later leader then rightly makes, so
+    /// the cluster is not idle before that.
+    fn forget_memory_peaks(&mut self) {
+        let Some(leader) = self.leader().filter(|it| !self.managers[*it].disk.is_damaged()) else { return };
+        self.log("the leader restarts to forget its memory peaks");
+        self.crash_manager(leader);
+        self.start_manager(leader);
+        self.run_for(2 * QUIET_PERIOD);
+        if let Some(mismatch) = self.find_mismatch() {
+            self.fail_check("quiet", mismatch);
         }
     }
 

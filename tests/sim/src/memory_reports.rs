@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use swarm_manager_core::interface::{Event, MemoryReport, TaskMemory};
-use swarm_model::{Node, Service};
+use swarm_model::{Node, Service, ServiceId};
 
 use crate::rng::SimRng;
 use crate::world::{SimEvent, World};
@@ -26,6 +26,10 @@ impl MemoryReports {
         let max_task_bytes = [0, 128, 128, 128, 256, 256, 1_024, 1_024][rng.below(8)] << 20;
         Self { max_task_bytes, host_without_reports: rng.below(12), host_with_old_agent: rng.below(12), rng }
     }
+}
+
+fn steady_bytes(max_task_bytes: u64, service: ServiceId) -> u64 {
+    max_task_bytes >> (service.to_string().bytes().last().unwrap_or(0) % 4)
 }
 
 impl World {
@@ -58,8 +62,7 @@ impl World {
         let mut report =
             MemoryReport { total_bytes, used_bytes: vary(MAX_OUTSIDE_BYTES), ..MemoryReport::default() };
         for assignment in self.hosts[host].runtime.running().map(|it| &it.assignment) {
-            let bytes =
-                vary(*max_task_bytes >> (assignment.service.to_string().bytes().last().unwrap_or(0) % 4));
+            let bytes = vary(steady_bytes(*max_task_bytes, assignment.service));
             report.used_bytes += bytes;
             if host == *host_with_old_agent {
                 report.service_means.insert(assignment.service, bytes);
@@ -79,6 +82,18 @@ impl World {
             && [host_without_reports, host_with_old_agent]
                 .iter()
                 .all(|host| self.hosts.get(*host).is_none_or(|it| it.node != node.id))
+    }
+
+    /// Whether the leader may remember a peak that the reports no longer show: that of a task on a host without
+    /// reports, or on a host so full that its tasks use less.
+    pub fn may_have_outdated_peaks(&self) -> bool {
+        let MemoryReports { max_task_bytes, host_without_reports, .. } = self.memory;
+        self.hosts.iter().enumerate().any(|(index, host)| {
+            let tasks = host.runtime.running().map(|it| steady_bytes(max_task_bytes, it.assignment.service));
+            let measurable =
+                if index == host_without_reports { 0 } else { host.engine.resources.memory_bytes };
+            tasks.sum::<u64>() > measurable
+        })
     }
 
     /// Whether the reports may have led the leader to expect that another task of the service overloads the node.
