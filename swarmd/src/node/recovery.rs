@@ -93,7 +93,9 @@ impl Node {
     pub async fn restore(&self, upload: UploadedBackup) -> anyhow::Result<v1::RestoreResponse> {
         let UploadedBackup { options, mut backup } = upload;
         backup.is_rebuild = options.rebuild;
-        if options.wait_for_nodes {
+        // A rebuild removes every node of the backup.
+        let waits_for_nodes = options.wait_for_nodes && !options.rebuild;
+        if waits_for_nodes {
             backup.await_nodes()?;
         }
         let addresses = address::resolve_addresses(&options.advertise_address, &options.data_address)?;
@@ -117,7 +119,7 @@ impl Node {
             state: Some(state),
             status: None,
             address: advertise.to_string(),
-            waits_for_nodes: options.wait_for_nodes,
+            waits_for_nodes,
         })
     }
 
