@@ -137,6 +137,7 @@ impl FakeNode {
             | Operation::PublishDownBackends(_)
             | Operation::PullImages(_)
             | Operation::HoldTrash(_)
+            | Operation::RecordSuccessors(_)
             | Operation::ResetConnections(_)
             | Operation::CollectGarbage { .. } => {}
         }

@@ -289,6 +289,7 @@ impl Executor for LocalExecutor {
             Operation::FinishSending(key) => moves::finish(&storage, &key),
             Operation::CancelMove(key) => moves::cancel(&storage, &key),
             Operation::HoldTrash(ids) => storage.volumes().trash().holds.set_ids(ids),
+            Operation::RecordSuccessors(successors) => storage::record_successors(storage, successors),
             Operation::DeleteVolume { volume, epoch, trash } => {
                 storage::delete_volume(storage, volume, epoch, trash.map(|it| *it))
             }

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
 use swarm_errors::ignore_not_found;
+use swarm_model::{NodeId, Successor};
 use tokio::sync::Notify;
 
 use super::trash::Trash;
@@ -141,6 +142,24 @@ impl VolumeStore {
         fs::read_to_string(self.epoch_path(name)).ok()?.parse().ok()
     }
 
+    /// Records that another node has taken over a volume that is here. Restored managers then wait for that node.
+    pub fn record_successor(&self, name: &str, successor: Successor) -> io::Result<()> {
+        let is_here = swarm_model::check_volume_dir_name(name).is_ok() && self.mounted_epoch(name).is_some();
+        if !is_here || self.successor(name) == Some(successor) {
+            return Ok(());
+        }
+        let mut file = fs::File::create(self.successor_path(name))?;
+        file.write_all(format!("{} {}", successor.node, successor.epoch).as_bytes())?;
+        self.notify_changed();
+        file.sync_all()
+    }
+
+    pub fn successor(&self, name: &str) -> Option<Successor> {
+        let text = fs::read_to_string(self.successor_path(name)).ok()?;
+        let (node, epoch) = text.split_once(' ')?;
+        Some(Successor { node: node.parse::<NodeId>().ok()?, epoch: epoch.parse().ok()? })
+    }
+
     /// Deletes the records of a removed volume's mounts, unless a new volume has taken its name.
     pub(crate) fn forget_use(&self, name: &str) -> io::Result<()> {
         if self.has_data(name) {
@@ -148,7 +167,12 @@ impl VolumeStore {
         }
         self.accept_host_path(name);
         self.forget_stored_copy(name)?;
+        ignore_not_found(fs::remove_file(self.successor_path(name)))?;
         ignore_not_found(fs::remove_file(self.epoch_path(name)))
+    }
+
+    fn successor_path(&self, name: &str) -> PathBuf {
+        self.record_path(&format!("{name}@next"))
     }
 
     fn epoch_path(&self, name: &str) -> PathBuf {
@@ -225,6 +249,20 @@ mod tests {
         );
         store.open("data").unwrap();
         store.check_epoch("data", 10).expect("it came back");
+    }
+
+    #[test]
+    fn a_successor_is_stored_only_for_a_mounted_volume_and_until_its_removal() {
+        let home = tempfile::tempdir().unwrap();
+        let store = VolumeStore::new(home.path().join("volumes"), home.path().to_owned());
+        let successor = Successor { node: NodeId::from_u128(3), epoch: 20 };
+        store.record_mounted("data", 10).unwrap();
+        for (name, stored) in [("data", Some(successor)), ("other", None), ("../data", None)] {
+            store.record_successor(name, successor).unwrap();
+            assert_eq!(store.successor(name), stored, "{name}");
+        }
+        store.forget_use("data").unwrap();
+        assert_eq!(store.successor("data"), None);
     }
 
     #[test]

@@ -200,7 +200,7 @@ pub use verb::Verb;
 pub use verification::Verification;
 pub use volume::{
     CopyProgress, Failover, MoveKey, MoveOrder, MoveStage, MoveState, NodeVolumes, Refresh, SendStage,
-    SnapshotVersion, Volume, VolumeMove, VolumeScope, VolumeSize, WarmCopy,
+    SnapshotVersion, Successor, Volume, VolumeMove, VolumeScope, VolumeSize, WarmCopy,
 };
 pub use volume_hold::{HeldData, HoldEvent, Holder, VolumeHold, VolumeOperation};
 pub use volume_host_path::{HostSource, VolumeHostPath};

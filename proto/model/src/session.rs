@@ -179,6 +179,8 @@ pub struct VolumeOrders {
     pub standby_images: Vec<crate::ImageRef>,
     /// The images of the jobs and the idle services that have run on this node.
     pub idle_images: Vec<crate::ImageRef>,
+    /// The owners of the volumes that this node once owned. It records them for managers that a backup sets back.
+    pub successors: BTreeMap<String, crate::Successor>,
 }
 
 /// Identifies an operator's stream (e.g. `exec`), and the manager that waits for the agent to connect it.

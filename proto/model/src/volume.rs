@@ -317,11 +317,20 @@ impl VolumeScope {
     }
 }
 
+/// The node that owns a volume since `epoch`, while a former owner still has its own older data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Successor {
+    pub node: NodeId,
+    pub epoch: u64,
+}
+
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeVolumes {
     pub sizes: BTreeMap<String, VolumeSize>,
     /// For each single-node volume, its ownership epoch when a task last mounted it on this node.
     pub epochs: BTreeMap<String, u64>,
+    /// The owners that took over from this node, as [`crate::VolumeOrders::successors`] named them.
+    pub successors: BTreeMap<String, Successor>,
     /// The disk space that volumes may still use, rounded down. `None` if unknown.
     pub free_bytes: Option<u64>,
 }

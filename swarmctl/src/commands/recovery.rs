@@ -182,8 +182,9 @@ pub async fn restore(client: &Client, args: ClusterRestoreArgs) -> Result<()> {
         && state.is_some_and(|it| it.nodes as usize > it.managers.len() + 1)
     {
         println!(
-            "If a service was relocated or restored on another node since this backup, add \
-             --wait-for-nodes. Otherwise it runs on outdated data until that node reconnects."
+            "If a service was relocated or restored on another node since this backup, and its former node has \
+             been down ever since, add --wait-for-nodes. Otherwise it runs on outdated data until its new node \
+             reconnects."
         );
     }
     confirm(yes)?;

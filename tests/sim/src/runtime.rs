@@ -270,6 +270,7 @@ impl FakeRuntime {
             | Operation::FailOver(_)
             | Operation::PullImages(_)
             | Operation::HoldTrash(_)
+            | Operation::RecordSuccessors(_)
             | Operation::ResetConnections(_)
             | Operation::DropCopy(_)
             | Operation::FinishSending(_)

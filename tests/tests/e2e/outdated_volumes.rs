@@ -96,6 +96,15 @@ fn cluster_with_plain_volumes() -> (Cluster, String) {
 
 fn relocate_to_node_3(cluster: &Cluster) {
     cluster.ctl_ok("node update --availability drain node-2");
+    relocate(cluster);
+    eventually("node 2 has recorded its successor", || {
+        let records =
+            ["data", "kv-1"].map(|it| cluster.data(2).join(format!("agent/state/tasks/{it}@next.volume")));
+        ensure(records.iter().all(|it| it.exists()), &records)
+    });
+}
+
+fn relocate(cluster: &Cluster) {
     for name in ["db", "kv"] {
         cluster.ctl_ok(&format!("service relocate --yes {name} --slot 1"));
         cluster.ctl_ok(&["exec", name, "sh", "-c", "echo newer > /data/file"]);
@@ -105,8 +114,12 @@ fn relocate_to_node_3(cluster: &Cluster) {
 #[test]
 fn a_restore_that_waits_for_its_nodes_never_runs_a_relocated_service_on_outdated_data() {
     let (mut cluster, backup) = cluster_with_plain_volumes();
-    relocate_to_node_3(&cluster);
+    // The former owner is away, so it cannot name its successor.
+    cluster.crash_host(2);
+    cluster.wait_node(2, "Down");
+    relocate(&cluster);
     restore(&mut cluster, &backup, "--wait-for-nodes");
+    cluster.restart(2);
     point_at_new_manager(&cluster, 2);
     for name in ["db", "kv"] {
         cluster.wait_text(4, &format!("service ps --no-trunc {name}"), 0, "waiting for node node-3");
@@ -145,6 +158,30 @@ fn the_wait_for_nodes_ends_for_good_when_the_absent_node_is_removed() {
     cluster.wait_text(4, "service update --force own", 0, "");
 }
 
+/// Reconnects the former owner, whose services must wait for node 3.
+fn await_successor(cluster: &Cluster) {
+    point_at_new_manager(cluster, 2);
+    for (name, volume) in [("db", "data"), ("kv", "kv-1")] {
+        let reason = format!("waiting for node node-3: it took over volume {volume}");
+        cluster.wait_text(4, &format!("service ps --no-trunc {name}"), 0, &reason);
+        cluster.wait_output(4, &format!("exec {name} true"), |it| it.code != 0);
+    }
+    cluster.wait_text(4, "status", 1, "swarmctl node rm --force node-3");
+}
+
+#[test]
+fn the_former_owner_serves_again_once_its_lost_successor_is_removed() {
+    let (mut cluster, backup) = cluster_with_plain_volumes();
+    relocate_to_node_3(&cluster);
+    restore(&mut cluster, &backup, "");
+    await_successor(&cluster);
+    cluster.wait_text(4, "node rm --force node-3", 0, "");
+    for name in ["db", "kv"] {
+        cluster.wait_text(4, &format!("exec {name} cat /data/starts"), 0, "started started");
+    }
+    cluster.wait_text(4, "status", 0, "");
+}
+
 #[test]
 fn newer_data_from_a_relocation_since_the_backup_is_reported_and_protected() {
     let (mut cluster, backup) = cluster_with_plain_volumes();
@@ -155,9 +192,8 @@ fn newer_data_from_a_relocation_since_the_backup_is_reported_and_protected() {
         .assert_exit(1, "gateway pool");
     cluster.run_on(4, "ip route del 10.192.4.0/24 dev lo");
     restore(&mut cluster, &backup, "");
-    for number in [2, 3] {
-        point_at_new_manager(&cluster, number);
-    }
+    await_successor(&cluster);
+    point_at_new_manager(&cluster, 3);
     for volume in ["data", "kv-1"] {
         cluster.wait_text(4, "status", 1, &format!("swarmctl volume move --adopt {volume} node-3"));
     }

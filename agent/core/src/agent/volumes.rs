@@ -40,6 +40,7 @@ pub(super) struct VolumeOperations {
     /// The volumes of `to_delete` whose data goes to the trash.
     trash: BTreeMap<String, TrashMetadata>,
     held_trash: Option<BTreeSet<String>>,
+    successors: BTreeMap<String, swarm_model::Successor>,
     pub standby_images: Vec<swarm_model::ImageRef>,
     pub idle_images: Vec<swarm_model::ImageRef>,
     deleting: BTreeMap<String, u64>,
@@ -138,8 +139,16 @@ impl AgentCore {
         orders: VolumeOrders,
         effects: &mut Vec<Effect>,
     ) {
-        let VolumeOrders { version, moves, deletions, trash, held_trash, standby_images, idle_images } =
-            orders;
+        let VolumeOrders {
+            version,
+            moves,
+            deletions,
+            trash,
+            held_trash,
+            standby_images,
+            idle_images,
+            successors,
+        } = orders;
         let verdict = self.volumes.table.record_update(self.node.epoch, None, version);
         if self.accept_update(now, session, verdict, version.epoch, effects) {
             self.node.epoch = version.epoch;
@@ -152,6 +161,10 @@ impl AgentCore {
             if standby_images.iter().any(|it| !self.volumes.standby_images.contains(it)) {
                 self.operations.push(Operation::PullImages(standby_images.clone()));
             }
+            if !successors.is_empty() && successors != self.volumes.successors {
+                self.operations.push(Operation::RecordSuccessors(successors.clone()));
+            }
+            self.volumes.successors = successors;
             self.volumes.standby_images = standby_images;
             self.volumes.idle_images = idle_images;
             // Delete now, before a task arrives that mounts a new volume with the same name.

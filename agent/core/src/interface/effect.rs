@@ -168,6 +168,8 @@ pub enum Operation {
     CancelMove(MoveKey),
     /// Keep the trash entries with these IDs, and release the others. Must take effect before the next operation.
     HoldTrash(BTreeSet<String>),
+    /// Store who has taken over each of these volumes, and report that with the node's volumes.
+    RecordSuccessors(BTreeMap<String, swarm_model::Successor>),
     /// Delete a volume's data. The executor must free the name at once, because the next operation may reuse it.
     DeleteVolume {
         volume: String,

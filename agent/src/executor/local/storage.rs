@@ -68,9 +68,10 @@ pub(super) async fn report_sizes(storage: Arc<Storage>, meter: Arc<UsageMeter>) 
             let volumes = known.directory();
             let found = sizes.scan(volumes);
             let epochs = found.keys().filter_map(|name| Some((name.clone(), known.mounted_epoch(name)?)));
-            let epochs = epochs.collect();
+            let successors = found.keys().filter_map(|name| Some((name.clone(), known.successor(name)?)));
+            let (epochs, successors) = (epochs.collect(), successors.collect());
             let free_bytes = free_bytes(volumes, meter.build_cache_bytes(volumes));
-            (NodeVolumes { sizes: found, epochs, free_bytes }, sizes)
+            (NodeVolumes { sizes: found, epochs, successors, free_bytes }, sizes)
         });
         let Ok((known, next_sizes)) = scan.await else { return };
         sizes = next_sizes;
@@ -81,6 +82,19 @@ pub(super) async fn report_sizes(storage: Arc<Storage>, meter: Arc<UsageMeter>) 
             goes_on = storage.node.sleep_unless_stopped(SIZE_SCAN_INTERVAL) => if !goes_on { return },
         }
     }
+}
+
+pub(super) fn record_successors(
+    storage: Arc<Storage>,
+    successors: std::collections::BTreeMap<String, swarm_model::Successor>,
+) {
+    tokio::task::spawn_blocking(move || {
+        for (volume, successor) in successors {
+            if let Err(error) = storage.volumes.record_successor(&volume, successor) {
+                tracing::warn!(volume, %error, "cannot record on disk that another node holds the volume's current data");
+            }
+        }
+    });
 }
 
 pub(super) async fn sweep_trash(storage: Arc<Storage>) {

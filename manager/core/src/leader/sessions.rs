@@ -165,11 +165,7 @@ impl Leader {
                     }
                 }
             }
-            AgentMessage::Volumes(volumes) => {
-                self.planner.on_volume_report(self.observed.volumes.has_new_epochs(node, &volumes), store);
-                self.observed.volumes.record_volumes(node, volumes, store);
-                self.observed.volumes.stop_outdated_writers(node, store);
-            }
+            AgentMessage::Volumes(volumes) => self.on_volumes(node, volumes, store),
             AgentMessage::VolumesDeleted(volumes) => self.observed.volumes.record_deleted(node, volumes),
             AgentMessage::Moves(moves) => self.observed.volumes.record_moves(node, moves, cx.now),
             AgentMessage::Leaving => self.on_node_leaving(node, cx),
@@ -324,6 +320,13 @@ impl Leader {
             self.planner.wake_sidecars(task.service, store);
         }
         cx.change_tracker.mark_changed(id);
+    }
+
+    fn on_volumes(&mut self, node: NodeId, volumes: swarm_model::NodeVolumes, store: &Store) {
+        let has_new_epochs = self.observed.volumes.has_new_epochs(node, &volumes);
+        self.planner.on_volume_report(has_new_epochs, &self.observed, store);
+        self.observed.volumes.record_volumes(node, volumes, store);
+        self.observed.volumes.stop_outdated_writers(node, store);
     }
 
     /// Handles the tasks that are missing from a registration, which lists every task that the agent has. A missing

@@ -30,6 +30,7 @@ messages! {
     ShutdownResponse as DepartureAnswer { is_recorded as noted, blocking_tasks as waits_for, data_slots as data }
     VolumeOrders {
         version, moves: volume_map, deletions as delete: volume_map, trash, held_trash, standby_images, idle_images,
+        successors,
     }
     LostTask { addresses, age }
     LostAddress { network: named("network number"), address: named("address") }

@@ -13,6 +13,7 @@ use crate::v1::move_order::{GroupMember, Hold, Nothing, Order, Receive, Refresh,
 use crate::v1::move_report::{Empty, Holds, State};
 
 messages! {
+    Successor { node as node_id, epoch }
     SnapshotVersion as move_report::Holds { epoch, at }
     Refresh as move_report::Refreshes {
         last_pause as pause_micros, unmounted_since,
@@ -55,6 +56,9 @@ pub(super) fn decode_node_volumes(volumes: wire::NodeVolumes) -> Result<model::N
         if volume.epoch > 0 {
             reported.epochs.insert(name.clone(), volume.epoch);
         }
+        if let Some(successor) = read(volume.successor)? {
+            reported.successors.insert(name.clone(), successor);
+        }
         reported.sizes.insert(name, model::VolumeSize { bytes: volume.bytes, is_complete: !volume.more });
     }
     Ok(reported)
@@ -66,6 +70,7 @@ pub(super) fn encode_node_volumes(volumes: &model::NodeVolumes) -> wire::NodeVol
         bytes: size.bytes,
         more: !size.is_complete,
         epoch: volumes.epochs.get(name).copied().unwrap_or(0),
+        successor: volumes.successors.get(name).map(WireField::to_wire),
     };
     let is_plain = |it: &wire::NodeVolume| model::is_swarm_service_name(&it.name);
     let (named, set_aside): (Vec<_>, _) =

@@ -49,6 +49,7 @@ impl World {
             | Operation::HoldCopy { .. }
             | Operation::PullImages(_)
             | Operation::HoldTrash(_)
+            | Operation::RecordSuccessors(_)
             | Operation::ResetConnections(_)
             | Operation::RefreshCopy { .. }
             | Operation::FailOver(_)

@@ -18,7 +18,7 @@ const MAX_TRASH_ORDERS: usize = 32;
 const MAX_STANDBY_IMAGES: usize = 128;
 const MAX_NODES_FOR_BROADCAST: usize = 64;
 const MAX_IDLE_IMAGES: usize = 1_000;
-const IDLE_IMAGES_INTERVAL: std::time::Duration = std::time::Duration::from_secs(2);
+const CACHE_INTERVAL: std::time::Duration = std::time::Duration::from_secs(2);
 
 pub(super) fn send_volume_orders(observed: &mut ObservedState, cx: &mut Context<'_>) {
     let (store, now) = (cx.store, cx.now);
@@ -27,8 +27,12 @@ pub(super) fn send_volume_orders(observed: &mut ObservedState, cx: &mut Context<
     }
     let mut wanted = build_volume_orders(observed, store);
     let volumes = &mut observed.volumes;
-    if volumes.idle_images_at.is_none_or(|at| now.since(at) >= IDLE_IMAGES_INTERVAL) {
-        (volumes.idle_images, volumes.idle_images_at) = (idle_images(store), Some(now));
+    if volumes.cached_at.is_none_or(|at| now.since(at) >= CACHE_INTERVAL) {
+        (volumes.idle_images, volumes.cached_at) = (idle_images(store), Some(now));
+        volumes.successors = volumes.find_successors(store);
+    }
+    for (node, successors) in &volumes.successors {
+        wanted.entry(*node).or_default().successors.clone_from(successors);
     }
     for (node, images) in &volumes.idle_images {
         wanted.entry(*node).or_default().idle_images.clone_from(images);
@@ -53,6 +57,7 @@ pub(super) fn send_volume_orders(observed: &mut ObservedState, cx: &mut Context<
             (&sent.moves, &sent.deletions, &sent.held_trash)
                 == (&orders.moves, &orders.deletions, &orders.held_trash)
                 && (&sent.standby_images, &sent.idle_images) == (&orders.standby_images, &orders.idle_images)
+                && sent.successors == orders.successors
         }) {
             continue;
         }
@@ -69,6 +74,7 @@ pub(super) fn send_volume_orders(observed: &mut ObservedState, cx: &mut Context<
             || !sent.held_trash.is_empty()
             || !sent.moves.is_empty()
             || !sent.idle_images.is_empty()
+            || !sent.successors.is_empty()
             || !sent.deletions.is_empty()
             || moves.contains_key(node)
     });

@@ -260,8 +260,9 @@ impl Planner {
     }
 
     /// Retries the waiting tasks if a node's report may show which copy of a volume is the newest.
-    pub fn on_volume_report(&mut self, has_new_epochs: bool, store: &Store) {
-        let awaits_nodes = store.cluster().is_some_and(|it| it.awaits_nodes);
+    pub fn on_volume_report(&mut self, has_new_epochs: bool, observed: &ObservedState, store: &Store) {
+        let awaits_nodes =
+            store.cluster().is_some_and(|it| it.awaits_nodes) || observed.volumes.has_successors();
         if has_new_epochs && (awaits_nodes || store.volumes().any(|it| it.owner_unverified)) {
             self.state.retry_all();
         }

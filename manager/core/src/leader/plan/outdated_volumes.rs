@@ -40,6 +40,10 @@ fn waiting_reason(node: NodeId, cause: &str, store: &Store) -> Option<BlockReaso
     ))
 }
 
+fn successor_reason(volume: &str, node: NodeId, store: &Store) -> Option<BlockReason> {
+    waiting_reason(node, &format!("it took over volume {volume}"), store)
+}
+
 /// Returns why a task of the spec must not be placed on the owner of its volumes, if there is a reason.
 fn outdated_volume_reason(spec: &ServiceSpec, draft: &PlanDraft<'_>) -> Option<BlockReason> {
     let (reports, store) = (&draft.observed.volumes, draft.store);
@@ -59,6 +63,9 @@ fn outdated_volume_reason(spec: &ServiceSpec, draft: &PlanDraft<'_>) -> Option<B
         if reports.node_with_newer_copy(volume).is_some() {
             return Some(BlockReason::new(format!("another node has a newer copy of volume {name}")));
         }
+        if let Some(node) = reports.awaited_successor(name, volume.owner) {
+            return successor_reason(name, node, store);
+        }
         let cause = format!("volume {name} may have failed over to its warm (standby) copy there");
         waiting_reason(reports.unreported_copy_node(volume)?, &cause, store)
     })
@@ -72,12 +79,17 @@ fn drop_outdated_slots(
 ) -> Option<BlockReason> {
     let (reports, store) = (&draft.observed.volumes, draft.store);
     service.spec.task.container.templated_volumes().next()?;
-    let outdated = |slot| reports.outdated_slot_volume(service, slot, store);
-    let (name, _) = service.data.keys().find_map(|slot| outdated(*slot))?;
+    let outdated = |slot| match reports.outdated_slot_volume(service, slot, store) {
+        Some((name, _)) => Some(BlockReason::new(format!("another node has a newer copy of volume {name}"))),
+        None => reports
+            .awaited_slot_successor(service, slot)
+            .and_then(|(name, node)| successor_reason(&name, node, store)),
+    };
+    let reason = service.data.keys().find_map(|slot| outdated(*slot))?;
     // The slot of a new task is known once its creation is committed.
     if tasks.iter().any(|it| store.task(*it).is_none()) {
         draft.waiting_services.push(service.id);
     }
     tasks.retain(|it| store.task(*it).is_some_and(|it| outdated(it.slot).is_none()));
-    tasks.is_empty().then(|| BlockReason::new(format!("another node has a newer copy of volume {name}")))
+    tasks.is_empty().then_some(reason)
 }

@@ -126,6 +126,7 @@ pub(super) fn show_operation(operation: &Operation) -> String {
         Operation::FinishSending(key) => format!("send the rest of {}", key.volume),
         Operation::CancelMove(key) => format!("end the move of {}", key.volume),
         Operation::HoldTrash(ids) => format!("hold {ids:?}"),
+        Operation::RecordSuccessors(volumes) => format!("record successors {volumes:?}"),
         Operation::DeleteVolume { volume, .. } => format!("delete {volume}"),
         Operation::Adopt(assignment) => format!("adopt {}", name(assignment.task)),
         Operation::CollectGarbage { images, unused_retention, .. } => {
