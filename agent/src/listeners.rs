@@ -1,7 +1,8 @@
 //! Finds the TCP listeners of a container by netlink or in its socket table. A port without a listener is tested with a
 //! connection only if the container could be redirecting that port.
 
-use std::fs::File;
+use std::collections::BTreeSet;
+use std::fs::{self, File};
 use std::io::Read;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsFd;
@@ -31,7 +32,10 @@ pub(crate) async fn find_listeners(assignment: &Assignment, pid: i32, needs_clie
     };
     let scan = move || {
         let found = scan_netlink(pid).ok().filter(is_trusted).unwrap_or_else(|| scan_socket_table(pid));
-        Listeners { has_clients: needs_clients && has_clients(&socket_table(pid), &found), ..found }
+        Listeners {
+            client_ports: if needs_clients { find_clients(pid, &found) } else { BTreeSet::new() },
+            ..found
+        }
     };
     let mut found = tokio::task::spawn_blocking(scan).await.unwrap_or_default();
     if can_redirect_ports(assignment) {
@@ -85,13 +89,33 @@ pub(crate) fn listen_addresses(pid: i32, port: u16) -> Vec<IpAddr> {
     listening_sockets(pid).into_iter().filter(|socket| socket.port() == port).map(address).collect()
 }
 
+/// The counters also show connections that have left the socket table, but not their port.
+fn find_clients(pid: i32, found: &Listeners) -> BTreeSet<u16> {
+    let read = |name| fs::read_to_string(format!("/proc/{pid}/net/{name}")).unwrap_or_default();
+    if found.reachable_ports.len() == 1
+        && has_accepted_from_outside(&read("snmp"), &read("dev")) == Some(true)
+    {
+        return found.reachable_ports.clone();
+    }
+    client_ports(&socket_table(pid), found)
+}
+
+/// Whether a network namespace has accepted more connections than it can have made to itself. Each of those counts as
+/// an active open, and takes three packets on the loopback device.
+fn has_accepted_from_outside(snmp: &str, devices: &str) -> Option<bool> {
+    let mut rows = snmp.lines().filter(|line| line.starts_with("Tcp:")).map(str::split_whitespace);
+    let counters = rows.next()?.zip(rows.next()?);
+    let counter = |name| counters.clone().find(|it| it.0 == name)?.1.parse::<u64>().ok();
+    let loopback = devices.lines().find_map(|line| line.trim_start().strip_prefix("lo:"))?;
+    let packets: u64 = loopback.split_whitespace().nth(1)?.parse().ok()?;
+    Some(counter("PassiveOpens")? > counter("ActiveOpens")?.min(packets / 3))
+}
+
 /// A closed connection stays in the table for a minute if the server closed it first.
-fn has_clients(sockets: &[TcpSocket], found: &Listeners) -> bool {
-    sockets.iter().any(|TcpSocket { local, is_listener }| {
-        !is_listener
-            && !local.ip().to_canonical().is_loopback()
-            && found.reachable_ports.contains(&local.port())
-    })
+fn client_ports(sockets: &[TcpSocket], found: &Listeners) -> BTreeSet<u16> {
+    let from_outside =
+        sockets.iter().filter(|it| !it.is_listener && !it.local.ip().to_canonical().is_loopback());
+    from_outside.map(|it| it.local.port()).filter(|port| found.reachable_ports.contains(port)).collect()
 }
 
 fn listening_sockets(pid: i32) -> Vec<SocketAddr> {
@@ -156,8 +180,37 @@ mod tests {
             ("10.0.0.2:40000", false, false),
         ] {
             let socket = TcpSocket { local: local.parse().unwrap(), is_listener };
-            assert_eq!(has_clients(&[socket], &found), is_client, "{local}");
+            assert_eq!(
+                client_ports(&[socket], &found),
+                is_client.then_some(80).into_iter().collect(),
+                "{local}"
+            );
         }
+    }
+
+    #[test]
+    fn health_checks_over_loopback_are_not_counted_as_clients() {
+        for (active, passive, packets, has_clients) in [
+            (0, 0, 0, false),
+            (0, 1, 0, true),
+            (5, 5, 60, false),
+            (5, 6, 60, true),
+            (900, 3, 0, true),
+            (900, 5, 15, false),
+        ] {
+            let snmp = format!(
+                "Ip: Forwarding\nIp: 1\nTcp: MaxConn ActiveOpens PassiveOpens\nTcp: -1 {active} {passive}\n"
+            );
+            let devices = format!(" face |bytes packets\n    lo: 7000 {packets} 0\n  eth0: 9000 90 0\n");
+            assert_eq!(
+                has_accepted_from_outside(&snmp, &devices),
+                Some(has_clients),
+                "{active} {passive} {packets}"
+            );
+        }
+        let [snmp, devices] =
+            ["snmp", "dev"].map(|it| fs::read_to_string(format!("/proc/self/net/{it}")).unwrap());
+        assert!(has_accepted_from_outside(&snmp, &devices).is_some(), "the kernel's files have this format");
     }
 
     #[test]

@@ -295,7 +295,7 @@ impl AgentCore {
             }
             Timer::Restart(task) => self.restart(now, task),
             Timer::Check(task) => self.run_next_check(now, task),
-            Timer::ScanPorts(task) => self.scan_ports(task),
+            Timer::ScanPorts(task) => self.scan_ports(now, task),
             Timer::StopUnhealthy(task) => self.stop_unhealthy(now, task),
             Timer::ProbeTimeouts => self.expire_probes(now),
             Timer::Kill(task) => self.kill_after_grace_period(now, task),

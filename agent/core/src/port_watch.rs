@@ -29,6 +29,8 @@ const FAST_SCAN_PERIOD: Duration = Duration::from_secs(10);
 /// The bounds of the interval for a container whose listeners are only reported. It is half of the container's age.
 pub(crate) const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_REPORT_INTERVAL: Duration = Duration::from_secs(30);
+/// With the interval of the scans, this gives a search for clients at least every 30 s.
+const MAX_CLIENT_SEARCH_INTERVAL: Duration = Duration::from_secs(25);
 const FIRST_LISTENER_INTERVAL: Duration = Duration::from_millis(100);
 const FIRST_LISTENER_PERIOD: Duration = Duration::from_secs(60);
 /// The maximum number of listening ports that the error about a closed port lists.
@@ -40,8 +42,8 @@ pub struct Listeners {
     /// The ports that other hosts can connect to.
     pub reachable_ports: BTreeSet<u16>,
     pub loopback_ports: BTreeSet<u16>,
-    /// Whether a reachable port has a current or recent connection from outside. False unless the scan asked for it.
-    pub has_clients: bool,
+    /// The reachable ports with a current or recent connection from outside. Empty unless the scan asked for them.
+    pub client_ports: BTreeSet<u16>,
 }
 
 impl Listeners {
@@ -99,6 +101,8 @@ pub(crate) struct PortWatch {
     waivable_since: Option<Duration>,
     /// The container's age when its listening ports last changed.
     listeners_changed_age: Duration,
+    /// The container's age from which a scan may look for clients again.
+    next_client_search: Duration,
     /// Whether the expected ports have opened, or the wait for them has ended.
     has_awaited_expected: bool,
     /// Why a required port is not open. Empty if there is nothing to report.
@@ -156,22 +160,31 @@ impl PortWatch {
         self.check_expected_ports(found, assignment, context);
     }
 
-    /// Whether the next scan should look for clients, which costs a walk over all connections of the host. A task with
-    /// declared ports needs none, because its replacement must open those ports.
-    pub fn needs_clients(&self, assignment: &Assignment) -> bool {
-        !self.status.has_had_clients
-            && !self.status.listening_ports.is_empty()
-            && assignment.watched_ports().is_empty()
+    /// Returns whether the next scan should look for clients, which costs a walk over all connections of the host. A
+    /// declared port needs none, because the task's replacement must open it.
+    pub fn start_client_search(&mut self, assignment: &Assignment, age: Duration) -> bool {
+        let is_due = age >= self.next_client_search && !self.ports_without_clients(assignment).is_empty();
+        if is_due {
+            self.next_client_search = age + (age / 3).min(MAX_CLIENT_SEARCH_INTERVAL);
+        }
+        is_due
+    }
+
+    fn ports_without_clients(&self, assignment: &Assignment) -> BTreeSet<u16> {
+        &(&self.status.listening_ports - &self.status.client_ports) - &assignment.watched_ports()
     }
 
     pub fn record_listeners(&mut self, found: &Listeners, assignment: &Assignment, age: Duration) {
-        self.status.has_had_clients |= found.has_clients;
+        if !found.client_ports.is_empty() {
+            let capacity = PortStatus::MAX_LISTENING_PORTS - self.status.client_ports.len();
+            let added = &self.ports_without_clients(assignment) & &found.client_ports;
+            self.status.client_ports.extend(added.into_iter().take(capacity));
+        }
         let count = if assignment.reports_listeners { PortStatus::MAX_LISTENING_PORTS } else { 0 };
         let listening = found.reachable_ports.iter().copied().take(count).collect();
-        let on_loopback =
-            !(&found.loopback_ports - &found.reachable_ports).is_disjoint(&assignment.expected_ports);
-        let was_on_loopback = std::mem::replace(&mut self.status.expected_on_loopback, on_loopback);
-        if self.status.listening_ports != listening || was_on_loopback != on_loopback {
+        let loopback = &(&found.loopback_ports - &found.reachable_ports) & &assignment.expected_ports;
+        if self.status.listening_ports != listening || self.status.loopback_ports != loopback {
+            self.status.loopback_ports = loopback;
             (self.status.listening_ports, self.listeners_changed_age) = (listening, age);
         }
     }
@@ -184,7 +197,7 @@ impl PortWatch {
             age: context.age,
             unchanged_for: context.age.saturating_sub(self.listeners_changed_age),
             is_healthy: context.is_healthy,
-            is_on_loopback: self.status.expected_on_loopback,
+            is_on_loopback: !self.status.loopback_ports.is_empty(),
         };
         let awaited = progress.awaited_port().filter(|_| context.is_starting);
         self.has_awaited_expected = awaited.is_none();
@@ -265,6 +278,24 @@ mod tests {
             let delay = PortWatch::for_new_container().next_scan_delay(&assignment, Duration::from_secs(4));
             assert_eq!(delay, Some(Duration::from_millis(delay_ms)));
         }
+    }
+
+    #[test]
+    fn clients_are_sought_twice_a_minute_until_each_undeclared_port_has_had_one() {
+        let mut assignment = crate::fake::test_assignment(TaskId::from_u128(1), DesiredState::Running);
+        (assignment.reports_listeners, assignment.required_ports) = (true, [80].into());
+        let (mut watch, mut searches) = (PortWatch::for_new_container(), Vec::new());
+        for second in (100..300).step_by(5) {
+            let age = Duration::from_secs(second);
+            let mut found = Listeners { reachable_ports: [80, 81, 82].into(), ..Listeners::default() };
+            if watch.start_client_search(&assignment, age) {
+                searches.push(second);
+                found.client_ports = if second < 170 { [80, 81].into() } else { [82].into() };
+            }
+            watch.record_listeners(&found, &assignment, age);
+        }
+        assert_eq!(searches, [105, 130, 155, 180]);
+        assert_eq!(watch.status().client_ports, [81, 82].into());
     }
 
     #[test]

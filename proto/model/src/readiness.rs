@@ -63,10 +63,10 @@ pub struct PortStatus {
     pub listening_ports: BTreeSet<u16>,
     /// Whether the task is kept in the starting state only for its [`Assignment::expected_ports`].
     pub awaits_expected: bool,
-    /// Whether one of the expected ports has a listener only on a loopback address.
-    pub expected_on_loopback: bool,
-    /// Whether a connection from outside the container was ever seen. Only tasks without declared ports report it.
-    pub has_had_clients: bool,
+    /// The expected ports that have a listener only on a loopback address.
+    pub loopback_ports: BTreeSet<u16>,
+    /// The undeclared listening ports on which a connection from outside the container was ever seen.
+    pub client_ports: BTreeSet<u16>,
 }
 
 impl PortStatus {
@@ -92,9 +92,22 @@ impl TaskStatus {
         self.state == TaskState::Starting && self.ports.as_ref().is_some_and(|it| it.awaits_expected)
     }
 
-    /// Whether the task listens on its predecessor's port only on localhost, and on no port that others can reach.
+    /// Returns the ports of the task's predecessor on which it listens only on localhost.
+    pub fn loopback_ports(&self) -> impl Iterator<Item = u16> {
+        self.ports.iter().flat_map(|it| &it.loopback_ports).copied().take(PortStatus::MAX_LISTENING_PORTS)
+    }
+
+    pub fn has_loopback_port(&self) -> bool {
+        self.loopback_ports().next().is_some()
+    }
+
+    /// Whether the task has a loopback port, and no port that others can reach.
     pub fn is_only_on_loopback(&self) -> bool {
-        self.ports.as_ref().is_some_and(|it| it.expected_on_loopback && it.listening_ports.is_empty())
+        self.has_loopback_port() && self.listening_ports().next().is_none()
+    }
+
+    pub fn client_ports(&self) -> impl Iterator<Item = u16> {
+        self.ports.iter().flat_map(|it| &it.client_ports).copied().take(PortStatus::MAX_LISTENING_PORTS)
     }
 
     pub fn listening_ports(&self) -> impl Iterator<Item = u16> {

@@ -87,9 +87,9 @@ pub struct Outcome {
     /// The container ports of the routes that the task served. The slot's next task inherits them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub served_ports: BTreeSet<u16>,
-    /// See [`crate::PortStatus::has_had_clients`].
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub has_had_clients: bool,
+    /// See [`crate::PortStatus::client_ports`].
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub client_ports: BTreeSet<u16>,
     /// The restarts of the container within the task, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restarts: Option<ContainerRestarts>,
@@ -108,7 +108,7 @@ impl Outcome {
             ran_since: None,
             is_unstartable: false,
             served_ports: BTreeSet::new(),
-            has_had_clients: false,
+            client_ports: BTreeSet::new(),
             restarts: None,
         }
     }

@@ -27,8 +27,8 @@ messages! {
         waived_ports as waived: named("container port"),
         listening_ports as listening: named("container port"),
         awaits_expected,
-        expected_on_loopback,
-        has_had_clients,
+        loopback_ports as loopback: named("container port"),
+        client_ports as with_clients: named("container port"),
     }
     WaivablePorts { routes: named("container port"), published: named("container port") }
 }

@@ -325,13 +325,14 @@ mod tests {
             (
                 it.event == SiteEvent::PrivateWorker,
                 it.hides_requests,
+                it.has_metrics,
                 it.repeats_fault,
                 it.starts_first,
                 it.replicas,
             )
         };
         let mut seen = std::collections::BTreeSet::new();
-        for seed in 0..4_000 {
+        for seed in 0..20_000 {
             let shape = Shape::draw(&SimRng::new(seed, "rollout"));
             if matches!(shape.event, SiteEvent::LoopbackRelease | SiteEvent::PrivateWorker)
                 && shape.leader_crash.is_none()
@@ -340,7 +341,7 @@ mod tests {
                 assert_holds(seed, shape.event);
             }
         }
-        assert_eq!(seen.len(), 20);
+        assert_eq!(seen.len(), 40);
     }
 
     #[test]

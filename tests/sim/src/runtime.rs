@@ -105,7 +105,7 @@ pub struct FakeRuntime {
     failed_pulls: BTreeMap<TaskId, u32>,
     /// The tasks whose health check failed after it had passed.
     pub unhealthy: BTreeSet<TaskId>,
-    pub tasks_with_clients: BTreeSet<TaskId>,
+    pub ports_with_clients: BTreeSet<(TaskId, u16)>,
     last_pid: u32,
 }
 
@@ -137,7 +137,7 @@ impl FakeRuntime {
             violations: Vec::new(),
             failed_pulls: BTreeMap::new(),
             unhealthy: BTreeSet::new(),
-            tasks_with_clients: BTreeSet::new(),
+            ports_with_clients: BTreeSet::new(),
             last_pid: 100,
         }
     }
@@ -223,7 +223,10 @@ impl FakeRuntime {
             }
             Operation::FindListeners { assignment, pid, needs_clients } => {
                 let (task, mut listeners) = (assignment.task, self.listeners(now, assignment.task));
-                listeners.has_clients = needs_clients && self.tasks_with_clients.contains(&task);
+                let has_clients =
+                    |port: &u16| needs_clients && self.ports_with_clients.contains(&(task, *port));
+                listeners.client_ports =
+                    listeners.reachable_ports.iter().copied().filter(has_clients).collect();
                 notify(Event::ListenersFound { task, pid, listeners })
             }
             Operation::Stop(assignment) => self.stop(&assignment),
@@ -314,6 +317,7 @@ impl FakeRuntime {
         }
     }
 
+    /// The variables `EXTRA_PORT` and `LOOPBACK_PORT` add listeners to those of the container's behaviour.
     pub fn listeners(&self, now: Timestamp, task: TaskId) -> Listeners {
         let mut found = Listeners::default();
         let Some(Container { assignment, state: FoundContainer::Running { since, .. }, .. }) =
@@ -344,6 +348,13 @@ impl FakeRuntime {
             | Behaviour::WarmsUp { .. }
             | Behaviour::TurnsUnhealthy { .. } => found.reachable_ports = declared(),
         }
+        let numbers = |prefix: &'static str| {
+            let variables = assignment.spec.container.env.iter();
+            variables.filter_map(move |it| it.strip_prefix(prefix)?.parse::<u16>().ok())
+        };
+        found.reachable_ports.extend(numbers("EXTRA_PORT="));
+        found.loopback_ports.extend(numbers("LOOPBACK_PORT="));
+        found.loopback_ports = &found.loopback_ports - &found.reachable_ports;
         found
     }
 

@@ -120,7 +120,7 @@ services:
     ports: ['8080:80']
   app:
     image: busybox:1
-    command: sh -c 'SERVE'
+    command: sh -c 'httpd -p 9100; SERVE'
     stop_signal: KILL
     deploy: {replicas: 2, update_config: {order: stop-first, failure_action: rollback}}
 ";
@@ -138,7 +138,7 @@ fn a_release_that_moves_a_used_port_to_localhost_is_rolled_back_without_a_route(
     up("80").assert_exit(0, "");
     eventually("the site works", visit);
     let is_ok = || visit().is_ok_and(|it| it.contains("ok"));
-    assert_eq!(failures_during(is_ok, || up("127.0.0.1:80").assert_exit(4, "only on localhost")), 0);
+    assert_eq!(failures_during(is_ok, || up("127.0.0.1:80").assert_exit(4, "port 80 only on localhost")), 0);
     cluster.finish();
 }
 

@@ -37,7 +37,7 @@ impl AgentCore {
         let has_check = entry.readiness.as_ref().is_some_and(|readiness| readiness.health().is_some());
         entry.ports = PortWatch::for_new_container();
         if has_ports {
-            self.scan_ports(task);
+            self.scan_ports(now, task);
         } else if entry.assignment.reports_listeners {
             self.timers.set(Timer::ScanPorts(task), now + MIN_REPORT_INTERVAL);
         }

@@ -13,13 +13,13 @@ use crate::task::TaskPhase;
 use crate::timers::Timer;
 
 impl AgentCore {
-    pub(super) fn scan_ports(&mut self, task: TaskId) {
-        let Some(entry) = self.tasks.get(&task).filter(|entry| is_scanned(entry.phase)) else {
+    pub(super) fn scan_ports(&mut self, now: Timestamp, task: TaskId) {
+        let Some(entry) = self.tasks.get_mut(&task).filter(|entry| is_scanned(entry.phase)) else {
             return;
         };
         if let Some(pid) = entry.status.pid {
-            let (assignment, needs_clients) =
-                (Arc::clone(&entry.assignment), entry.ports.needs_clients(&entry.assignment));
+            let (assignment, age) = (Arc::clone(&entry.assignment), entry.run_time(now).unwrap_or_default());
+            let needs_clients = entry.ports.start_client_search(&assignment, age);
             self.operations.push(Operation::FindListeners { assignment, pid, needs_clients });
         }
     }

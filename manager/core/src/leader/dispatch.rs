@@ -210,7 +210,7 @@ impl Dispatcher {
             ran_since: None,
             crash: None,
             open_ports: None,
-            has_had_clients: false,
+            client_ports: None,
         })
     }
 

@@ -259,11 +259,7 @@ fn has_silent_task(service: &Service, observed: &ObservedState, store: &Store) -
         task.revision == service.revision
             && !task.expected_ports.is_empty()
             && observed.usual_ports(task).is_empty()
-            && !observed
-                .tasks
-                .get(task.id)
-                .and_then(|it| it.status.ports.as_ref())
-                .is_some_and(|it| it.expected_on_loopback)
+            && !observed.tasks.get(task.id).is_some_and(|it| it.status.has_loopback_port())
     })
 }
 
@@ -389,7 +385,7 @@ impl Release<'_> {
             }
         };
         let is_unreachable =
-            |it: &&Task| observed.tasks.get(it.id).is_some_and(|it| it.status.is_only_on_loopback());
+            |it: &&Task| observed.tasks.get(it.id).is_some_and(|it| it.status.has_loopback_port());
         if self.new.iter().any(is_unreachable) {
             trial.idle_tasks = &trial.idle_tasks - &ids(&self.old);
         }

@@ -291,7 +291,7 @@ impl Leader {
             known.is_some_and(TaskStatus::awaits_ports),
             known.is_some_and(|it| it.ports != status.ports || it.failing_check != status.failing_check),
         );
-        let was_on_loopback = known.is_some_and(TaskStatus::is_only_on_loopback);
+        let was_on_loopback = known.is_some_and(TaskStatus::has_loopback_port);
         let has_advanced = match self.observed.tasks.record_status(id, status, cx.now) {
             StatusChange::Stale => return,
             StatusChange::DetailsOnly => false,

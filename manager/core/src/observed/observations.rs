@@ -25,7 +25,8 @@ pub(crate) struct ObservedTask {
     pub last_open_ports: BTreeSet<u16>,
     /// The same for all listening ports.
     pub last_listening_ports: BTreeSet<u16>,
-    pub has_had_clients: bool,
+    /// The same for the ports that have had clients.
+    pub client_ports: BTreeSet<u16>,
     /// The start of the newest `exec` so far, by the agent's clock and by the leader's.
     newest_exec: Option<(Timestamp, Timestamp)>,
     pub exec_ended_at: Timestamp,
@@ -138,7 +139,7 @@ impl TaskObservations {
         let since = running_since.filter(|_| runs).unwrap_or(now);
         let last_open_ports = status.ports.as_ref().map(|it| it.open_ports.clone()).unwrap_or_default();
         let last_listening_ports: BTreeSet<u16> = status.listening_ports().collect();
-        let has_had_clients = status.ports.as_ref().is_some_and(|it| it.has_had_clients);
+        let client_ports: BTreeSet<u16> = status.client_ports().collect();
         let newest_exec = status.exec_started_at.map(|at| (at, now));
         let Some(known) = self.tasks.get_mut(&task) else {
             let crash = Crash::from_status(&status, ran, since, None);
@@ -150,7 +151,7 @@ impl TaskObservations {
                 crash,
                 last_open_ports,
                 last_listening_ports,
-                has_had_clients,
+                client_ports,
                 newest_exec,
                 exec_ended_at: Timestamp::ZERO,
             };
@@ -172,7 +173,9 @@ impl TaskObservations {
         if (status.health, status.is_paused) != (known.status.health, known.status.is_paused) {
             known.health_since = now;
         }
-        known.has_had_clients |= has_had_clients;
+        if !client_ports.is_empty() {
+            known.client_ports = client_ports;
+        }
         if !last_open_ports.is_empty() {
             known.last_open_ports = last_open_ports;
         }

@@ -130,8 +130,8 @@ pub struct ObservedStatus<'a> {
     pub crash: Option<Crash>,
     /// The checked ports that the task has listened on, also after it has ended.
     pub open_ports: Option<&'a BTreeSet<u16>>,
-    /// Whether any report of the task named a connection from outside its container.
-    pub has_had_clients: bool,
+    /// The same for the ports that have had a connection from outside the container.
+    pub client_ports: Option<&'a BTreeSet<u16>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

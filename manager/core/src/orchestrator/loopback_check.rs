@@ -1,7 +1,8 @@
-//! Judges an update whose new task listens only on localhost, where no other container reaches it.
+//! Judges an update whose new task has moved a port to localhost, where no other container reaches it.
 //!
-//! A port may move to localhost on purpose, so the update fails only if the old version had clients.
+//! A port may move to localhost on purpose, so the update fails only if that port of the old version had clients.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use swarm_model::{TaskId, UpdateOrder};
@@ -16,8 +17,6 @@ use super::target_spec::{TargetSpec, UpdatePhase, has_same_tasks};
 const WAIT_WITHOUT_OLD_TASK: Duration = Duration::from_secs(15);
 /// The wait while an old task serves. It outlasts the interval at which that task's agent looks for clients.
 const WAIT_WITH_OLD_TASK: Duration = Duration::from_secs(35);
-const FAILURE: &str = "the new version listens only on localhost, but other containers connect to it; make it \
-    listen on 0.0.0.0, or use --ready-ports=false or x-swarm.readiness.ports: false";
 
 pub(super) fn judge(
     slots: &[Slot<'_>],
@@ -34,8 +33,10 @@ pub(super) fn judge(
     };
     let is_old = |task: &&SlotTask<'_>| has_same_tasks(&target.service, task.revision, update.from_revision);
     let old = || slots.iter().flat_map(|slot| &slot.tasks).filter(is_old);
-    let (had_clients, has_old_task) =
-        (old().any(SlotTask::has_had_clients), old().any(|it| it.is_live() && it.is_running()));
+    let moved = slots.iter().filter_map(|slot| unreachable_task(slot, target)?.observed);
+    let moved = BTreeSet::from_iter(moved.flat_map(|it| it.status.loopback_ports()));
+    let used_port = moved.into_iter().find(|port| old().any(|it| it.has_had_clients(*port)));
+    let (had_clients, has_old_task) = (used_port.is_some(), old().any(|it| it.is_live() && it.is_running()));
     let wait = if spec.has_local_data() || had_clients && builder.trial.is_some_and(|it| it.is_migrating) {
         spec.readiness.timeout()
     } else if has_old_task {
@@ -43,8 +44,11 @@ pub(super) fn judge(
     } else {
         WAIT_WITHOUT_OLD_TASK
     };
-    if had_clients && builder.is_due(since + wait) {
-        RequestVerdict::Failed(FAILURE.to_owned())
+    if let Some(port) = used_port.filter(|_| builder.is_due(since + wait)) {
+        RequestVerdict::Failed(format!(
+            "the new version listens on port {port} only on localhost, but other containers connect to it; make it \
+             listen on 0.0.0.0, or use --ready-ports=false or x-swarm.readiness.ports: false"
+        ))
     } else if had_clients || has_old_task && !builder.is_due(since + WAIT_WITH_OLD_TASK) {
         RequestVerdict::Undecided
     } else {
@@ -61,6 +65,6 @@ pub(super) fn kept_task(slots: &[Slot<'_>], target: &TargetSpec<'_>) -> Option<T
 
 fn unreachable_task<'s, 'a>(slot: &'s Slot<'a>, target: &TargetSpec<'_>) -> Option<&'s SlotTask<'a>> {
     slot.current_task(target).filter(|task| {
-        target.is_of_update(task.revision) && task.observed.is_some_and(|it| it.status.is_only_on_loopback())
+        target.is_of_update(task.revision) && task.observed.is_some_and(|it| it.status.has_loopback_port())
     })
 }

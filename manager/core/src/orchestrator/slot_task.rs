@@ -101,9 +101,9 @@ impl<'a> SlotTask<'a> {
         self.running_since().is_some()
     }
 
-    pub fn has_had_clients(&self) -> bool {
-        self.observed.is_some_and(|it| it.has_had_clients)
-            || self.outcome.as_ref().is_some_and(|it| it.has_had_clients)
+    pub fn has_had_clients(&self, port: u16) -> bool {
+        self.observed.and_then(|it| it.client_ports).is_some_and(|it| it.contains(&port))
+            || self.outcome.as_ref().is_some_and(|it| it.client_ports.contains(&port))
     }
 
     /// Of several tasks that could serve until a replacement runs, the one with the highest key stays.

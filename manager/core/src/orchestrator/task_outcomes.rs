@@ -73,7 +73,7 @@ fn reported_outcome(task: &SlotTask<'_>, service: &Service) -> Option<Outcome> {
     Some(Outcome {
         served_ports: open_ports
             .map_or_else(Default::default, |open| routes.filter(|it| open.contains(it)).collect()),
-        has_had_clients: observed.has_had_clients,
+        client_ports: observed.client_ports.cloned().unwrap_or_default(),
         exit_code: status.exit_code,
         oom_killed: status.oom_killed,
         ran_since: observed.ran_since,

@@ -57,7 +57,7 @@ impl Query for TakeSnapshot {
     fn execute(self, input: &QueryInput<'_>) -> Result<WatchSnapshot, ApiError> {
         let (store, view) = (input.store, input.leader()?);
         let nodes = store.nodes().map(|node| Change::Node(view.node(node)));
-        let task = |task: &Arc<Task>| Change::Task(view.task(task));
+        let task = |task: &Arc<Task>| Change::Task(Box::new(view.task(task)));
         let changes = if let Some(query) = self.service {
             let service = lookup::service(store, &query)?;
             let tasks = store.tasks_of_service(service.id).filter(|_| self.include_tasks).map(task);

@@ -439,7 +439,7 @@ structs! {
         #[since(14, "permanent start failures")] is_unstartable,
         #[since(14, "typed failure causes")] cause,
         #[since(15, "served ports")] served_ports,
-        #[since(16, "")] has_had_clients,
+        #[since(16, "")] client_ports,
         #[since(16, "")] restarts
     }
     ContainerRestarts { count, short_runs, is_waiting, last_exit_code, last_oom_killed }

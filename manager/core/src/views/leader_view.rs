@@ -54,7 +54,7 @@ impl LeaderView<'_> {
         Some(match object {
             ObjectId::Node(id) => Change::Node(self.node(self.store.node(*id)?)),
             ObjectId::Service(id) => Change::Service(self.service(self.store.service(*id)?)),
-            ObjectId::Task(id) => Change::Task(self.task(self.store.task(*id)?)),
+            ObjectId::Task(id) => Change::Task(Box::new(self.task(self.store.task(*id)?))),
             ObjectId::Image(name) => Change::Image(self.store.image(name)?.clone()),
         })
     }

@@ -248,7 +248,7 @@ pub struct WatchSnapshot {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
     Service(ServiceView),
-    Task(TaskView),
+    Task(Box<TaskView>),
     Node(NodeView),
     Image(Arc<Image>),
     ServiceRemoved(ServiceId),

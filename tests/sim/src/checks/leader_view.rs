@@ -56,7 +56,7 @@ impl LeaderView {
             match change {
                 Change::Task(view) => {
                     self.restarts.extend(view.status.restarts.map(|it| (view.task.id, it.count)));
-                    self.tasks.insert(view.task.id, view);
+                    self.tasks.insert(view.task.id, *view);
                 }
                 Change::Node(view) => self.update_node(&view),
                 Change::TaskRemoved { task, .. } => drop(self.tasks.remove(&task)),

@@ -30,9 +30,9 @@ pub enum SiteEvent {
     BadRelease,
     /// The new front end itself answers with 503, and the application that is updated with it works.
     UnavailableFront,
-    /// The new tasks listen only on localhost.
+    /// The new tasks listen on the application's port only on localhost.
     LoopbackRelease,
-    /// A good release, in which a worker moves a port that has no clients to localhost.
+    /// A good release, in which a worker, and the application if it has one, move a metrics port to localhost.
     PrivateWorker,
     /// The new version answers with 503 on purpose.
     MaintenancePage,
@@ -58,6 +58,8 @@ pub struct Shape {
     pub has_front: bool,
     /// Whether the managers know nothing of the visitors' requests, as behind a published port.
     pub hides_requests: bool,
+    /// Whether the application has a second port, which has no clients.
+    pub has_metrics: bool,
     /// Whether a second release with the same fault supersedes a loopback release.
     pub repeats_fault: bool,
     /// Whether the front end keeps its connection to a task for as long as that task listens.
@@ -131,6 +133,7 @@ impl Shape {
             event,
             has_front,
             hides_requests: event == LoopbackRelease && flip("hidden"),
+            has_metrics: matches!(event, LoopbackRelease | PrivateWorker) && flip("metrics"),
             repeats_fault: event == LoopbackRelease && rng.substream("repeat").per_mille(300),
             keeps_connections: has_front && flip("keep-alive"),
             rebuilds_front: flip("rebuild"),
@@ -180,7 +183,11 @@ impl Shape {
             format!("NUMBER={number}"),
             format!("SCHEMA={schema}"),
             format!("WARM_UP={warm_up_seconds}"),
+            format!("PORT={port}"),
         ];
+        let is_private = self.event == SiteEvent::PrivateWorker && number > 1;
+        let metrics = format!("{}={METRICS_PORT}", if is_private { "LOOPBACK_PORT" } else { "EXTRA_PORT" });
+        app.task.container.env.extend(self.has_metrics.then_some(metrics));
         let order = Some(if self.starts_first { UpdateOrder::StartFirst } else { UpdateOrder::StopFirst });
         (app.update.order, app.rollback.order) = (order, order);
         let mut front = server("shop_front", 1, Behaviour::Serves);

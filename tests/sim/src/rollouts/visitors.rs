@@ -90,7 +90,7 @@ impl Visitors {
                 }
                 Attempt::Held | Attempt::Refused | Attempt::Unavailable => false,
                 Attempt::Reached(app) => {
-                    reached.insert(app.task);
+                    reached.insert((app.task, u16::try_from(variable(app, "PORT=")).unwrap_or_default()));
                     let age = world.now.since(*self.first_requests.entry(app.task).or_insert(world.now));
                     variable(app, "SCHEMA=") == self.schema && age.as_secs() >= variable(app, "WARM_UP=")
                 }
@@ -103,7 +103,7 @@ impl Visitors {
                 self.disturbed_at = world.now;
             }
         }
-        world.hosts.iter_mut().for_each(|it| it.runtime.tasks_with_clients.extend(&reached));
+        world.hosts.iter_mut().for_each(|it| it.runtime.ports_with_clients.extend(&reached));
         if world.now.since(self.reported_at) >= Duration::from_secs(1) {
             self.report(world);
         }
@@ -133,7 +133,10 @@ impl Visitors {
         let row = host.runtime.networks.values().next()?.services.values().find(|it| it.name == APP)?;
         let mut address = *self.upstreams.entry(front.task).or_insert(row.replica_address.or(row.address)?);
         if row.virtual_ips().any(|it| it == address) {
-            address = self.rng.pick(&Vec::from_iter(&row.backends)).map_or(address, |it| **it);
+            let is_preferred = |it: &&Ipv4Addr| !row.avoided_ports.contains(&SocketAddrV4::new(**it, port));
+            let preferred = Vec::from_iter(row.backends.iter().filter(is_preferred));
+            let backends = if preferred.is_empty() { Vec::from_iter(&row.backends) } else { preferred };
+            address = self.rng.pick(&backends).map_or(address, |it| **it);
         }
         if row.held_ports.contains(&SocketAddrV4::new(address, port)) {
             return Some(Attempt::Held);

@@ -245,7 +245,7 @@ fn a_watcher_gets_only_the_changes_of_objects_in_its_scope() {
 
     let (mut moved, task) = (world.service("shop_web"), world.running("shop_web").remove(0));
     Arc::make_mut(&mut Arc::make_mut(&mut moved.service).spec).labels.clear();
-    let changes = [Change::Service(moved), Change::Task(task)];
+    let changes = [Change::Service(moved), Change::Task(Box::new(task))];
     let mut expected = removals(&changes);
     expected.reverse();
     assert_eq!(ScopedChanges::new(scope(), &own).limit(&changes, &nodes), expected);

@@ -196,7 +196,9 @@ fn avoided_ports(task: &Task, observed: &ObservedState, store: &Store) -> BTreeS
         it.reason != EjectionReason::Slow || service.spec.session_affinity == SessionAffinity::None
     });
     let mut ports: BTreeSet<u16> = ejections.map(|it| it.address.port()).collect();
-    ports.extend(observed.tasks.get(task.id).and_then(|it| it.status.failing_check).map(|it| match it {
+    let status = observed.tasks.get(task.id).map(|it| &it.status);
+    ports.extend(status.into_iter().flat_map(|it| it.loopback_ports()));
+    ports.extend(status.and_then(|it| it.failing_check).map(|it| match it {
         FailingCheck::AllPorts => ALL_PORTS,
         FailingCheck::Port(port) => port,
     }));

@@ -75,14 +75,16 @@ impl<'a> PortInheritance<'a> {
         let predecessor =
             tasks.max_by_key(|task| (observed.serving.is_running(task.id), task.created_at, task.id));
         let mut ports = predecessor.map(|it| observed.usual_ports(it)).unwrap_or_default();
-        // A bad or unproven version that listens on nothing has inherited the ports of the last good one.
+        // A bad or unproven version passes on the last good one's ports if it listens on none, or only on localhost.
         let is_unproven = |task: &Task| {
             service.rollback_revision().is_some_and(|it| !self.has_same_tasks(task.revision, it))
         };
-        if let Some(task) = predecessor
-            .filter(|it| ports.is_empty() && (is_unproven(it) || self.is_return(it.revision, revision)))
+        if let Some(task) = predecessor.filter(|it| is_unproven(it) || self.is_return(it.revision, revision))
         {
-            ports.clone_from(&task.expected_ports);
+            if ports.is_empty() {
+                ports.clone_from(&task.expected_ports);
+            }
+            ports.extend(observed.tasks.get(task.id).into_iter().flat_map(|it| it.status.loopback_ports()));
         }
         if ports.is_empty() {
             let running =

@@ -163,7 +163,7 @@ impl Planner {
             since: observed.since,
             ran_since: observed.running_since,
             open_ports: Some(&observed.last_open_ports),
-            has_had_clients: observed.has_had_clients,
+            client_ports: Some(&observed.client_ports),
             crash: observed.crash.filter(|crash| !is_crash_tolerated(crash, &record.service, store)),
         });
         let observed = observed.or_else(|| draft.dispatcher.observed_pull(task.id));
@@ -172,9 +172,13 @@ impl Planner {
         let volume_location = slot_data_location(task, record, store);
         let capacity = capacity.spare_capacity(task);
         let primary = primary_state(draft.observed, task, &record.service, store);
+        // The last good version may have moved one of its ports to localhost on purpose.
+        let is_last_good = record.service.rollback_revision().is_some_and(|it| task.revision <= it);
         let is_bad = draft.observed.ejections.evidence(task).next().is_some()
             || draft.observed.tasks.is_unhealthy(task.id)
-            || observed.is_some_and(|it| it.status.is_only_on_loopback())
+            || observed.is_some_and(|it| {
+                it.status.is_only_on_loopback() || it.status.has_loopback_port() && !is_last_good
+            })
             || draft.observed.releases.is_suspect(task)
             || orchestrator::fails_requests(&record.service, task.revision);
         TaskInput {

@@ -221,7 +221,7 @@ impl World {
             observed: self.observed.get(&task.id).map(|observed| ObservedStatus {
                 crash: None,
                 open_ports: None,
-                has_had_clients: false,
+                client_ports: None,
                 status: &observed.status,
                 since: observed.since,
                 ran_since: observed.ran_since,
