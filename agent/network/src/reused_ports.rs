@@ -28,6 +28,12 @@ pub fn record(rule: RuleBuilder) -> RuleBuilder {
     rule.tcp_first_syn().ct_assured().ct_status_dnat().record_destination_and_source_port(SET.name)
 }
 
+/// A node that is back without the task answers that SYN with an error, which would end the client's attempt. Clients
+/// ignore this error on a connection that is established.
+pub fn drop_errors(rule: RuleBuilder) -> RuleBuilder {
+    rule.icmp_host_unreachable().ct_assured().ct_status_dnat().drop()
+}
+
 pub fn recorded(socket: &mut Socket, table: &Table) -> Result<Flows, NetlinkError> {
     let decode = |key: &[u8]| Some((decode_address(key)?, u16::from_be_bytes(*key.get(4..)?.first_chunk()?)));
     let elements = read::elements(socket, table.family, &table.name, SET.name)?;

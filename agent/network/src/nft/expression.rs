@@ -141,6 +141,8 @@ impl Payload {
     pub const SOURCE_PORT: Self = Self::new(2, 0, 2);
     pub const DESTINATION_PORT: Self = Self::new(2, 2, 2);
     pub const TCP_FLAGS: Self = Self::new(2, 13, 1);
+    pub const ICMP_TYPE: Self = Self::new(2, 0, 1);
+    pub const ICMP_CODE: Self = Self::new(2, 1, 1);
 
     const fn new(base: u32, offset: u32, length: u32) -> Self {
         Self { base, offset, length }

@@ -390,6 +390,7 @@ fn input_chain(parameters: &DataPathParams) -> Chain {
     let unrestricted = || unserved().port_in(NotEqual, RESTRICTED_SET);
     let at_own_address = || unserved().port_and_address_in(Equal, RESTRICTED_IPV4, RESTRICTED_IPV6);
     let rules = [
+        reused_ports::drop_errors(rule().iif(Equal, TUNNEL_INTERFACE)),
         rule().ct_state(&[ConntrackState::Established, ConntrackState::Related]).accept(),
         // Traffic from the tunnel may reach only tasks, not the host.
         rule().iif(Equal, TUNNEL_INTERFACE).drop(),
@@ -456,6 +457,7 @@ fn forward_chain(parameters: &DataPathParams) -> Chain {
     rules.extend([
         rule().oif(Equal, TUNNEL_INTERFACE).tcp_syn().clamp_mss(),
         reused_ports::record(parameters.rule().oif(Equal, TUNNEL_INTERFACE)),
+        reused_ports::drop_errors(rule().iif(Equal, TUNNEL_INTERFACE)),
         // Most packets are accepted by this rule.
         rule().ct_state(&[ConntrackState::Established, ConntrackState::Related]).accept(),
         new().destination_in(Equal, NODES_SET).set_dscp(TASK_DSCP),

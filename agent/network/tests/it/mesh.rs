@@ -271,16 +271,18 @@ fn a_client_port_reused_after_a_reset_soon_reaches_the_new_backend() {
 fn a_reused_client_port_leaves_a_silent_backend_and_idle_connections_stay() {
     with_nodes(2, |world| {
         let [silent, idle, alive] = [0, 1, 2].map(|it| world.start_task(2, it, &format!("web.{it}")));
-        let (from, to) = (SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, 45_000), world.endpoint(1, PORT));
+        // With one port, the first client's cleanup would also serve the second.
+        let [outside, local] = [45_000, 45_001].map(|port| SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, port));
+        let to = world.endpoint(1, PORT);
         world.publish(PORT, &[&idle]);
         let mut kept = world.at_client(|| Connection::open(to, TEST_TIMEOUT)).unwrap();
         world.publish(PORT, &[&silent]);
-        world.at_client(|| connect_and_vanish(from, to));
-        world.at_node(1, || connect_and_vanish(from, to));
+        world.at_client(|| connect_and_vanish(outside, to));
+        world.at_node(1, || connect_and_vanish(local, to));
         world.publish(PORT, &[&alive]);
         world.node(2).detach("web.0").unwrap();
-        let server = || Connection::read_greeting(connect_from(from, to).unwrap()).unwrap().greeting.name;
-        assert_eq!([world.at_client(server), world.at_node(1, server)], ["web.2"; 2]);
+        let server = |from| Connection::read_greeting(connect_from(from, to).unwrap()).unwrap().greeting.name;
+        assert_eq!([world.at_node(1, || server(local)), world.at_client(|| server(outside))], ["web.2"; 2]);
         kept.echo("still there").unwrap();
     });
 }

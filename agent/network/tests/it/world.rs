@@ -423,6 +423,8 @@ pub fn connect_and_reset(from: SocketAddrV4, to: SocketAddrV4, listener: &TcpLis
 pub fn connect_and_vanish(from: SocketAddrV4, to: SocketAddrV4) {
     let stream = connect_from(from, to).unwrap();
     Connection::read_greeting(stream.try_clone().unwrap()).unwrap().echo("established").unwrap();
+    // Otherwise the server would repeat its answer, and get a reset.
+    std::os::linux::net::TcpStreamExt::set_quickack(&stream, true).unwrap();
     setsockopt(&stream, sockopt::TcpRepair, &1).unwrap();
 }
 

@@ -211,6 +211,17 @@ impl RuleBuilder {
         self.add("meta l4proto udp", is_protocol(UDP))
     }
 
+    pub fn icmp_host_unreachable(self) -> Self {
+        const DESTINATION_UNREACHABLE: u8 = 3;
+        const HOST_UNREACHABLE: u8 = 1;
+        let kind = equals(make::payload(Payload::ICMP_TYPE, REG_0), &[DESTINATION_UNREACHABLE]);
+        let code = equals(make::payload(Payload::ICMP_CODE, REG_0), &[HOST_UNREACHABLE]);
+        self.ipv4()
+            .icmp()
+            .add("icmp type destination-unreachable", kind)
+            .add("icmp code host-unreachable", code)
+    }
+
     pub fn icmp(self) -> Self {
         self.add_per_family(
             |rule| rule.add("meta l4proto icmp", is_protocol(ICMP)),
