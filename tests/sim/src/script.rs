@@ -16,6 +16,7 @@ use swarm_manager_core::ManagerCore;
 use swarm_manager_core::api::AdmitNode;
 use swarm_manager_core::background::{Work, WorkId, WorkResult};
 use swarm_manager_core::interface::{Event, RecoveredState};
+use swarm_manager_core::recovery::{SalvagedState, SoleManager};
 use swarm_model::{Node, NodeState, Principal, Timestamp};
 
 use crate::disk::Disk;
@@ -169,6 +170,20 @@ impl TestWorld {
     /// Kills the manager, whose unsynced writes may be lost. The host's agent keeps running.
     pub fn crash(&mut self, manager: usize) {
         self.sim.crash_manager(manager);
+    }
+
+    /// Restarts the only manager from a recovery of its own state.
+    pub fn recover(&mut self) {
+        self.crash(0);
+        let salvaged = SalvagedState::from_disk(&self.disk(0)).expect("the state is readable");
+        let survivor = SoleManager::Existing(self.sim.managers[0].node);
+        let new = salvaged.force_new_cluster(&survivor, self.now()).expect("the node is a manager");
+        self.sim.managers[0].disk = Disk::with_content(RecoveredState {
+            checkpoint: Some(new.state),
+            hard_state: Some(new.hard_state),
+            entries: Vec::new(),
+        });
+        self.start(0);
     }
 
     /// Makes the manager transfer leadership, as it does before a graceful shutdown.

@@ -94,7 +94,7 @@ fn cluster_with_plain_volumes() -> (Cluster, String) {
     (cluster, backup)
 }
 
-fn relocate_to_node_3(cluster: &Cluster) {
+fn relocate_from_node_2(cluster: &Cluster) {
     cluster.ctl_ok("node update --availability drain node-2");
     relocate(cluster);
     eventually("node 2 has recorded its successor", || {
@@ -167,12 +167,41 @@ fn await_successor(cluster: &Cluster) {
         cluster.wait_output(4, &format!("exec {name} true"), |it| it.code != 0);
     }
     cluster.wait_text(4, "status", 1, "swarmctl node rm --force node-3");
+    for volume in ["data", "kv-1"] {
+        let starts = fs::read_to_string(cluster.data(2).join("volumes").join(volume).join("starts"));
+        assert_eq!(starts.unwrap(), "started\n", "no task ran on the outdated volume {volume}");
+    }
+}
+
+#[test]
+fn newer_data_on_a_former_manager_is_reported_and_can_be_adopted_after_it_joins_again() {
+    let (mut cluster, backup) = cluster_with_plain_volumes();
+    cluster.ctl_ok("node update --availability pause node-3");
+    for name in ["db", "kv"] {
+        cluster.ctl_ok(&format!("service update --detach --constraint-rm node.role==worker {name}"));
+    }
+    relocate_from_node_2(&cluster);
+    restore(&mut cluster, &backup, "");
+    for number in [2, 3] {
+        point_at_new_manager(&cluster, number);
+    }
+    for volume in ["data", "kv-1"] {
+        cluster.wait_text(4, "status", 1, &format!("volume {volume} on node node-2 is outdated"));
+    }
+    cluster.restart(1);
+    cluster.wait_text(1, "cluster leave --force", 0, "");
+    point_at_new_manager(&cluster, 1);
+    for (name, volume) in [("db", "data"), ("kv", "kv-1")] {
+        cluster.wait_text(4, &format!("volume move --adopt {volume} node-1"), 0, "is on node-1");
+        cluster.wait_text(4, &format!("exec {name} cat /data/file"), 0, "newer");
+    }
+    cluster.wait_text(4, "status", 0, "");
 }
 
 #[test]
 fn the_former_owner_serves_again_once_its_lost_successor_is_removed() {
     let (mut cluster, backup) = cluster_with_plain_volumes();
-    relocate_to_node_3(&cluster);
+    relocate_from_node_2(&cluster);
     restore(&mut cluster, &backup, "");
     await_successor(&cluster);
     cluster.wait_text(4, "node rm --force node-3", 0, "");
@@ -185,7 +214,7 @@ fn the_former_owner_serves_again_once_its_lost_successor_is_removed() {
 #[test]
 fn newer_data_from_a_relocation_since_the_backup_is_reported_and_protected() {
     let (mut cluster, backup) = cluster_with_plain_volumes();
-    relocate_to_node_3(&cluster);
+    relocate_from_node_2(&cluster);
     cluster.run_on(4, "ip route add 10.192.4.0/24 dev lo");
     cluster
         .ctl_at(4, &format!("cluster restore --yes --advertise-addr {} '{backup}'", cluster.address(4)))

@@ -40,7 +40,9 @@ impl MoveVolume {
     ) -> Result<AdmissionDecision, ApiError> {
         let (store, name) = (admission.store, &self.volume);
         let (to, subject) = (lookup::node(store, &self.node)?, CommandSubject::Volume(name.clone()));
-        let is_outdated = admission.volume_reports.newer_slot_copies(store).contains_key(name);
+        let reports = admission.volume_reports;
+        let is_outdated = reports.newer_slot_copies(store).contains_key(name)
+            || service.data.get(&slot).is_some_and(|it| reports.has_lost_successor(name, *it, store));
         let from = match service.data_node(slot) {
             Some(from)
                 if self.adopt_copy
@@ -109,10 +111,7 @@ impl Command for MoveVolume {
                  where its first task runs"
             ));
         };
-        if self.adopt_copy
-            && volume.moving.is_none()
-            && admission.volume_reports.node_with_newer_copy(volume).is_some()
-        {
+        if self.adopt_copy && volume.moving.is_none() && admission.is_outdated(volume) {
             return admission.choose_copy(name, owner, to, subject);
         }
         match &volume.moving {
@@ -156,6 +155,11 @@ impl Command for MoveVolume {
 }
 
 impl Admission<'_> {
+    fn is_outdated(&self, volume: &swarm_model::Volume) -> bool {
+        self.volume_reports.node_with_newer_copy(volume).is_some()
+            || self.volume_reports.has_lost_successor(&volume.name, volume.owner, self.store)
+    }
+
     /// Whether `other` has the volume and the owner does not. Either the volume moved after the backup that restored
     /// the managers, or the owner's disk is missing and the other copy is stale. Only an operator can decide which.
     fn owner_lacks_copy(&self, name: &str, owner: NodeId, other: NodeId) -> bool {

@@ -31,7 +31,11 @@ impl Command for RemoveVolume {
         if admission.store.volume(&name).is_some_and(|volume| volume.removed) {
             return Ok(AdmissionDecision::AlreadyDone(CommandSubject::Nothing));
         }
-        if admission.store.volume(&name).is_some_and(|it| admission.volume_reports.may_be_outdated(it)) {
+        if admission
+            .store
+            .volume(&name)
+            .is_some_and(|it| admission.volume_reports.may_be_outdated(it, admission.store))
+        {
             return Err(ApiError::FailedPrecondition(format!(
                 "cannot remove volume {name}: the cluster was restored from a backup, and another node \
                  has or may have newer data, which would be deleted too. First choose which copy to \

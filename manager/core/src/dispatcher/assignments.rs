@@ -35,6 +35,8 @@ pub(crate) struct Assignments {
     agent_tables: BTreeMap<NodeId, AgentAssignments>,
     /// The agents with unsent changes.
     dirty_nodes: BTreeSet<NodeId>,
+    /// The tasks that were left out of their node's table, and are sent once they may start.
+    withheld_tasks: BTreeMap<TaskId, NodeId>,
     specs: TaskSpecs,
     pub image_pulls: ImagePulls,
     /// The services that sleep while they are idle.
@@ -48,6 +50,7 @@ impl Assignments {
             last_version: 0,
             agent_tables: BTreeMap::new(),
             dirty_nodes: BTreeSet::new(),
+            withheld_tasks: BTreeMap::new(),
             specs: TaskSpecs::default(),
             image_pulls: ImagePulls::default(),
             sleeping_candidates: BTreeSet::new(),
@@ -97,7 +100,22 @@ impl Assignments {
         self.specs.forget_service(service);
     }
 
-    pub fn flush(&mut self, store: &Store, gates: &DrainGates, effects: &mut Vec<Effect>) {
+    /// Sends the changes, except the tasks that are withheld. Returns those that it left out.
+    pub fn flush(
+        &mut self,
+        store: &Store,
+        gates: &DrainGates,
+        is_withheld: impl Fn(&Task) -> bool,
+        effects: &mut Vec<Effect>,
+    ) -> Vec<TaskId> {
+        let is_withheld = |task: TaskId, node: NodeId| {
+            store.task(task).is_some_and(|it| it.node == Some(node) && is_withheld(it))
+        };
+        let released = self.withheld_tasks.extract_if(.., |task, node| !is_withheld(*task, *node));
+        for (task, node) in Vec::from_iter(released) {
+            self.mark_changed(node, task);
+        }
+        let mut left_out = Vec::new();
         for node in std::mem::take(&mut self.dirty_nodes) {
             let Some(table) = self.agent_tables.get_mut(&node) else { continue };
             self.last_version += 1;
@@ -133,8 +151,13 @@ impl Assignments {
                     }
                 }
             }
+            for withheld in delta.upsert.extract_if(.., |it| is_withheld(it.task, node)) {
+                self.withheld_tasks.insert(withheld.task, node);
+                left_out.push(withheld.task);
+            }
             effects.push(Effect::Session { session, message: ManagerMessage::Assignments(delta) });
         }
+        left_out
     }
 
     /// Builds the assignment of a task. `None` means that the agent must stop and remove the task.

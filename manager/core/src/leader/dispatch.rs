@@ -5,6 +5,7 @@ mod changes;
 mod route_rows;
 mod sleep;
 mod volume_orders;
+mod withheld_tasks;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -29,6 +30,7 @@ use crate::randomness::IdGenerator;
 use crate::store::{Action, Store, addresses};
 use crate::views::TableProgress;
 use volume_orders::send_volume_orders;
+use withheld_tasks::is_withheld;
 
 pub(crate) struct Dispatcher {
     assignments: Assignments,
@@ -261,7 +263,12 @@ impl Dispatcher {
         // Send volume instructions first: a node needs them before it gets a task that mounts one of the volumes.
         send_volume_orders(observed, cx);
         self.files.flush(store, cx.effects);
-        self.assignments.flush(store, &self.drain_gates, cx.effects);
+        let withholds = |task: &_| is_withheld(task, observed, store, cx.now);
+        let withheld = self.assignments.flush(store, &self.drain_gates, withholds, cx.effects);
+        // A task whose placement was being committed when the report arrived is not stopped yet.
+        for task in withheld.into_iter().filter_map(|it| store.task(it)) {
+            observed.volumes.stop_if_outdated(task, store);
+        }
     }
 
     fn flush_networks(&mut self, observed: &ObservedState, cx: &mut Context<'_>) {

@@ -18,6 +18,8 @@ use crate::store::Store;
 
 /// A slow host that has just booted connects long before its network is set up.
 const MAX_MESH_SETUP: std::time::Duration = std::time::Duration::from_secs(30);
+/// An agent that has just started reports its volumes after it has scanned them.
+const MAX_VOLUME_SCAN: Duration = Duration::from_secs(60);
 
 impl Leader {
     /// Opens a session for a node of the cluster, replacing the node's older session.
@@ -44,6 +46,7 @@ impl Leader {
         );
         facts.has_expired_certificate = false;
         facts.mesh_since = cx.now + MAX_MESH_SETUP;
+        facts.volumes_due_at = cx.now + MAX_VOLUME_SCAN;
         // Discard the old health report, because the new agent may be a version that never sends one.
         if facts.health.take().is_some() {
             self.health_changed(node, cx);

@@ -32,6 +32,8 @@ pub(crate) struct NodeFacts {
     pub oom_kills: Option<BTreeMap<swarm_model::TaskId, u64>>,
     /// When the node first programmed its mesh in this session, or until then the time by which it should have.
     pub mesh_since: Timestamp,
+    /// The time by which the node should have reported its volumes in this session.
+    pub volumes_due_at: Timestamp,
     pub memory_shortage: Option<super::oom_kills::MemoryShortage>,
     /// The last health report in the current session.
     pub health: Option<super::node_health::ReceivedHealth>,

@@ -47,9 +47,13 @@ pub(crate) struct ObservedVolumes {
     pub first_starts: BTreeSet<TaskId>,
     /// The tasks that run on a volume of which another node has newer data.
     outdated_writers: BTreeSet<TaskId>,
+    /// Those whose stop is proposed. A discovered copy is in neither this state nor the store until that is committed.
+    stopping_writers: BTreeSet<TaskId>,
     /// While the cluster [awaits its nodes](swarm_model::Cluster::awaits_nodes), those that have not reported.
     awaited_nodes: Option<BTreeSet<NodeId>>,
     ends_node_wait: bool,
+    /// The successors that an operator has removed from the cluster, and so abandoned their newer data.
+    abandoned_successors: BTreeSet<NodeId>,
     /// Whether to search again for volumes that must move because their node is drained together with its data.
     pub drain_check_due: bool,
     /// For each volume that lacks a standby copy, the reason why no node can hold the copy.
@@ -247,13 +251,13 @@ impl ObservedVolumes {
         self.deleted_copies.clear();
         self.discovered_copies.clear();
         self.first_starts.clear();
-        self.outdated_writers.clear();
+        self.stopping_writers.append(&mut self.outdated_writers);
         self.ends_node_wait = false;
     }
 
     pub fn forget_node(&mut self, node: NodeId) {
         self.nodes.remove(&node);
-        self.nodes.values_mut().for_each(|it| it.successors.retain(|_, it| it.node != node));
+        self.abandon_successor(node);
         self.awaited_nodes.iter_mut().for_each(|it| it.retain(|it| *it != node));
         self.deleted_but_listed.retain(|(copy_node, _)| *copy_node != node);
         self.session_changed(node);

@@ -50,6 +50,7 @@ pub(super) fn cluster_problems(view: &LeaderView<'_>, now: Timestamp) -> Vec<Pro
         .flatten()
         .chain(outdated_proxy_problems(view, now))
         .chain(outdated_slot_problems(view))
+        .chain(lost_successor_problems(view))
         .chain(subnet_overlaps(view))
         .chain(super::certificates::certificate_problems(view, now))
         .chain(port_conflicts(view, now))
@@ -308,6 +309,24 @@ fn outdated_slot_problems(view: &LeaderView<'_>) -> impl Iterator<Item = Problem
     };
     outdated.filter(move |it| !is_awaited(&it.0)).filter_map(|(name, node)| {
         Some(outdated_data_problem(view, &name, view.newer_data_reason(&name, node)?))
+    })
+}
+
+/// Warns of volumes that are in use although a node outside the cluster has newer data.
+fn lost_successor_problems(view: &LeaderView<'_>) -> impl Iterator<Item = Problem> {
+    view.observed.volumes.with_lost_successors(view.store).into_iter().filter_map(|(name, owner)| {
+        let owner = view.store.node_argument(view.store.node(owner)?);
+        let cause = format!(
+            "volume {name} on node {owner} is outdated: after the cluster backup was made, a node that is \
+             not in the cluster now took over the volume"
+        );
+        let adopt = |node: &str| Remedy::on_any_host(format!("swarmctl volume move --adopt {name} {node}"));
+        let remedies = vec![
+            adopt("NODE").with_caution("to use the newer data, after that node has joined again"),
+            adopt(&owner).with_caution("to keep the outdated data; may restart its tasks"),
+        ];
+        let problem = outdated_data_problem(view, &name, BlockReason::new(cause));
+        Some(Problem { is_warning: true, remedies, ..problem })
     })
 }
 

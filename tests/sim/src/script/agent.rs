@@ -52,6 +52,12 @@ pub struct Agent {
     pub volumes: BTreeSet<String>,
     pub held_trash: BTreeSet<String>,
     reported_volumes: Option<BTreeSet<String>>,
+    /// While this is set, the agent sends no volume report.
+    pub is_scanning_volumes: bool,
+    /// The ownership epochs at which volumes were mounted here. Only tests set them.
+    pub volume_epochs: BTreeMap<String, u64>,
+    /// The nodes that took over volumes from this one, as the manager named them.
+    pub successors: BTreeMap<String, swarm_model::Successor>,
     heartbeat: Duration,
     next_beat: Timestamp,
     next_step_at: Timestamp,
@@ -109,6 +115,9 @@ impl Agent {
             volumes: BTreeSet::new(),
             held_trash: BTreeSet::new(),
             reported_volumes: None,
+            is_scanning_volumes: false,
+            volume_epochs: BTreeMap::new(),
+            successors: BTreeMap::new(),
             heartbeat: Duration::from_secs(1),
             next_beat: Timestamp::ZERO,
             next_step_at: Timestamp::ZERO,
@@ -256,6 +265,11 @@ impl Agent {
 
     fn apply_volume_orders(&mut self, orders: VolumeOrders) -> Vec<AgentMessage> {
         self.held_trash = orders.held_trash;
+        for (name, successor) in orders.successors {
+            if self.successors.insert(name, successor) != Some(successor) {
+                self.reported_volumes = None;
+            }
+        }
         self.volumes.retain(|name| !orders.deletions.contains_key(name));
         let creates_volume =
             |order: &MoveOrder| matches!(order, MoveOrder::Receive { .. } | MoveOrder::Failover);
@@ -462,10 +476,11 @@ impl Agent {
             messages
                 .push(AgentMessage::Statuses(std::mem::take(&mut self.final_statuses).into_iter().collect()));
         }
-        if self.reported_volumes.as_ref() != Some(&self.volumes) {
+        if !self.is_scanning_volumes && self.reported_volumes.as_ref() != Some(&self.volumes) {
             let size = VolumeSize { bytes: 7, is_complete: true };
             let sizes = self.volumes.iter().map(|name| (name.clone(), size)).collect();
-            messages.push(AgentMessage::Volumes(NodeVolumes { sizes, ..NodeVolumes::default() }));
+            let (epochs, successors) = (self.volume_epochs.clone(), self.successors.clone());
+            messages.push(AgentMessage::Volumes(NodeVolumes { sizes, epochs, successors, free_bytes: None }));
             self.reported_volumes = Some(self.volumes.clone());
         }
         if self.next_beat <= now {

@@ -1,6 +1,7 @@
 //! Tests volumes: where they are placed, which tasks must run there, and that removal deletes their data.
 
 mod moves;
+mod outdated;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

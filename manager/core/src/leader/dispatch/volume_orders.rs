@@ -137,7 +137,7 @@ fn build_volume_orders(observed: &ObservedState, store: &Store) -> BTreeMap<Node
     let warm = observed.volumes.with_warm_copies.iter().filter_map(|name| store.volume(name));
     for group in CopyGroup::partition(warm.map(|it| &**it)) {
         // Skip a volume whose owner may be outdated: a node's standby copy may have become the real volume since.
-        if !group.volumes().any(|it| observed.volumes.may_be_outdated(it)) {
+        if !group.volumes().any(|it| observed.volumes.may_be_outdated(it, store)) {
             group.volumes().for_each(|it| add_holder_orders(it, &mut orders));
             add_refresh_orders(&group, store, &mut orders);
         }

@@ -63,7 +63,7 @@ fn outdated_volume_reason(spec: &ServiceSpec, draft: &PlanDraft<'_>) -> Option<B
         if reports.node_with_newer_copy(volume).is_some() {
             return Some(BlockReason::new(format!("another node has a newer copy of volume {name}")));
         }
-        if let Some(node) = reports.awaited_successor(name, volume.owner) {
+        if let Some(node) = reports.awaited_successor(name, volume.owner, store) {
             return successor_reason(name, node, store);
         }
         let cause = format!("volume {name} may have failed over to its warm (standby) copy there");
@@ -82,7 +82,7 @@ fn drop_outdated_slots(
     let outdated = |slot| match reports.outdated_slot_volume(service, slot, store) {
         Some((name, _)) => Some(BlockReason::new(format!("another node has a newer copy of volume {name}"))),
         None => reports
-            .awaited_slot_successor(service, slot)
+            .awaited_slot_successor(service, slot, store)
             .and_then(|(name, node)| successor_reason(&name, node, store)),
     };
     let reason = service.data.keys().find_map(|slot| outdated(*slot))?;

@@ -106,7 +106,7 @@ fn has_all_writes(standby: &Standby, group: &CopyGroup<'_>, observed: &ObservedS
         volumes.copy_snapshot(volume, standby.node, id)
             >= Some(SnapshotVersion { epoch: volume.owner.epoch, at: *at })
             && !store.is_mounted_on(owner, &volume.name)
-            && !volumes.may_be_outdated(volume)
+            && !volumes.may_be_outdated(volume, store)
     })
 }
 
@@ -136,7 +136,7 @@ fn needs_failover<'a>(
     now: Timestamp,
 ) -> bool {
     // After a cluster restore, the standby copy may mirror outdated data, so a failover could lose newer data.
-    if group.volumes().any(|it| observed.volumes.may_be_outdated(it)) {
+    if group.volumes().any(|it| observed.volumes.may_be_outdated(it, store)) {
         return false;
     }
     // If an operator abandoned the data, fail over only if warm copies are still wanted. Otherwise start empty.

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use swarm_model::{DataOwner, NodeId, NodeVolumes, Service, Successor, Volume, VolumeScope};
+use swarm_model::{DataOwner, NodeId, NodeVolumes, Service, Successor, Task, Volume, VolumeScope};
 
 use super::ObservedVolumes;
 use crate::store::{MIN_RAFT_JUMP, Store};
@@ -14,13 +14,22 @@ fn precedes_recovery(epoch: u64, store: &Store) -> bool {
     store.applied_index().saturating_sub(epoch) >= MIN_RAFT_JUMP
 }
 
-/// A successor matters only after a recovery, while it is a member, and unless the data has since come back.
+/// A successor matters only after a recovery, and unless the data has since come back.
 pub(super) fn drop_irrelevant_successors(report: &mut NodeVolumes, store: &Store) {
-    report.successors.retain(|name, it| {
-        precedes_recovery(it.epoch, store)
-            && store.node(it.node).is_some()
-            && report.epochs.get(name) < Some(&it.epoch)
-    });
+    report
+        .successors
+        .retain(|name, it| precedes_recovery(it.epoch, store) && report.epochs.get(name) < Some(&it.epoch));
+}
+
+/// Returns the volumes of the task whose owner was chosen before a recovery, and so may have been replaced.
+fn recovered_volumes<'a>(task: &'a Task, store: &'a Store) -> impl Iterator<Item = (String, DataOwner)> {
+    let is_recovered = |owner: &DataOwner| owner.node.is_some() && precedes_recovery(owner.epoch, store);
+    let spec = store.spec_of(task);
+    let single = spec.into_iter().flat_map(|spec| store.single_node_volumes(spec));
+    let single = single.filter(move |it| is_recovered(&it.owner)).map(|it| (it.name.clone(), it.owner));
+    let owner = store.service(task.service).and_then(|it| it.data.get(&task.slot).copied());
+    let of_slot = spec.zip(owner.filter(is_recovered)).into_iter();
+    single.chain(of_slot.flat_map(|(spec, owner)| spec.volumes_of_slot(task.slot).map(move |it| (it, owner))))
 }
 
 impl ObservedVolumes {
@@ -42,23 +51,70 @@ impl ObservedVolumes {
                     found.entry(*former).or_default().insert(name.clone(), Successor { node, epoch });
                 }
             }
+            // The node becomes its own successor, so that a later leader knows that the newer data was abandoned.
+            for (name, it) in
+                report.successors.iter().filter(|it| self.abandoned_successors.contains(&it.1.node))
+            {
+                let own = Successor { node: *former, epoch: it.epoch };
+                found.entry(*former).or_default().entry(name.clone()).or_insert(own);
+            }
         }
         found
     }
 
-    /// Returns the node that `owner` names as its successor, until that node has reported or is removed.
-    pub fn awaited_successor(&self, name: &str, owner: DataOwner) -> Option<NodeId> {
+    fn successor(&self, name: &str, owner: DataOwner) -> Option<NodeId> {
         let successor = self.nodes.get(&owner.node?)?.successors.get(name)?;
-        (successor.epoch > owner.epoch && !self.has_reported(successor.node)).then_some(successor.node)
+        (successor.epoch > owner.epoch).then_some(successor.node)
+    }
+
+    /// Returns the node that `owner` names as its successor, until that node has reported or is removed.
+    pub fn awaited_successor(&self, name: &str, owner: DataOwner, store: &Store) -> Option<NodeId> {
+        self.successor(name, owner).filter(|it| store.node(*it).is_some() && !self.has_reported(*it))
     }
 
     /// The same for the per-replica volumes of a slot. Also returns the volume's name.
-    pub fn awaited_slot_successor(&self, service: &Service, slot: u32) -> Option<(String, NodeId)> {
+    pub fn awaited_slot_successor(
+        &self,
+        service: &Service,
+        slot: u32,
+        store: &Store,
+    ) -> Option<(String, NodeId)> {
         let owner = *service.data.get(&slot)?;
         service
             .spec
             .volumes_of_slot(slot)
-            .find_map(|name| self.awaited_successor(&name, owner).map(|node| (name, node)))
+            .find_map(|name| self.awaited_successor(&name, owner, store).map(|node| (name, node)))
+    }
+
+    /// Whether `owner` names a successor that is not a member: a former manager, or a node that joined after the
+    /// backup. Such a node cannot report, so the tasks do not wait for it.
+    pub fn has_lost_successor(&self, name: &str, owner: DataOwner, store: &Store) -> bool {
+        self.successor(name, owner)
+            .is_some_and(|it| store.node(it).is_none() && !self.abandoned_successors.contains(&it))
+    }
+
+    pub(super) fn abandon_successor(&mut self, node: NodeId) {
+        if self.nodes.values().flat_map(|it| it.successors.values()).any(|it| it.node == node) {
+            self.abandoned_successors.insert(node);
+        }
+    }
+
+    /// Returns the volumes with a [lost successor](Self::has_lost_successor) and no known newer copy, and their owners.
+    pub fn with_lost_successors(&self, store: &Store) -> BTreeMap<String, NodeId> {
+        if !self.has_successors() {
+            return BTreeMap::new();
+        }
+        let single = store.volumes().filter(|it| !it.removed && self.node_with_newer_copy(it).is_none());
+        let of_slots = store
+            .slot_volumes()
+            .filter(|(name, service, slot)| {
+                self.node_with_newer_slot_copy(name, service, *slot, store).is_none()
+            })
+            .filter_map(|(name, service, slot)| Some((name, *service.data.get(&slot)?)));
+        let all = single.map(|it| (it.name.clone(), it.owner)).chain(of_slots);
+        all.filter(|(name, owner)| self.has_lost_successor(name, *owner, store))
+            .filter_map(|(name, owner)| Some((name, owner.node?)))
+            .collect()
     }
 
     pub fn has_successors(&self) -> bool {
@@ -78,8 +134,36 @@ impl ObservedVolumes {
             .then_some(node)
     }
 
+    /// Whether the task's node must report its volumes before it is known if they are outdated.
+    pub fn awaits_report_for(&self, task: &Task, store: &Store) -> bool {
+        task.node.is_some_and(|it| !self.has_reported(it)) && recovered_volumes(task, store).next().is_some()
+    }
+
+    /// Whether another node has newer data of one of the task's volumes. Such a task is stopped.
+    pub fn uses_outdated_volume(&self, task: &Task, store: &Store) -> bool {
+        if self.stopping_writers.contains(&task.id) {
+            return true;
+        }
+        recovered_volumes(task, store).any(|(name, owner)| {
+            let newer = match store.volume(&name) {
+                Some(volume) => self.node_with_newer_copy(volume),
+                None => store
+                    .service(task.service)
+                    .and_then(|it| self.node_with_newer_slot_copy(&name, it, task.slot, store)),
+            };
+            newer.or(self.awaited_successor(&name, owner, store)).is_some()
+        })
+    }
+
+    pub fn stop_if_outdated(&mut self, task: &Task, store: &Store) {
+        if !self.stopping_writers.contains(&task.id) && self.uses_outdated_volume(task, store) {
+            self.outdated_writers.insert(task.id);
+        }
+    }
+
     /// Call this after a report of `node`. The writes of such tasks would be lost once the newer copy is adopted.
     pub fn stop_outdated_writers(&mut self, node: NodeId, store: &Store) {
+        self.stopping_writers.retain(|it| store.task(*it).is_some_and(|it| it.is_live()));
         let reported = self
             .nodes
             .get(&node)
@@ -87,7 +171,7 @@ impl ObservedVolumes {
             .flat_map(|it| it.epochs.keys())
             .filter_map(|it| store.volume(it));
         let outdated = reported.filter(|it| {
-            self.node_with_newer_copy(it).or(self.awaited_successor(&it.name, it.owner)).is_some()
+            self.node_with_newer_copy(it).or(self.awaited_successor(&it.name, it.owner, store)).is_some()
         });
         let writers =
             outdated.filter_map(|it| Some(store.writers_on(it.owner.node?, vec![&it.name]))).flatten();
@@ -96,7 +180,7 @@ impl ObservedVolumes {
         let slots = store.slot_volumes().filter(|(name, service, slot)| {
             is_reported(name)
                 && (self.node_with_newer_slot_copy(name, service, *slot, store).is_some()
-                    || self.awaited_slot_successor(service, *slot).is_some())
+                    || self.awaited_slot_successor(service, *slot, store).is_some())
         });
         let of_slots = slots.flat_map(|(_, service, slot)| store.tasks_of_slot(service.id, slot));
         let writers = writers.chain(of_slots.filter(|it| it.is_live() && it.node.is_some()));
@@ -165,9 +249,9 @@ impl ObservedVolumes {
     }
 
     /// Whether another node has, or may have, newer data than the owner.
-    pub fn may_be_outdated(&self, volume: &Volume) -> bool {
+    pub fn may_be_outdated(&self, volume: &Volume, store: &Store) -> bool {
         self.node_with_newer_copy(volume).is_some()
-            || self.awaited_successor(&volume.name, volume.owner).is_some()
+            || self.awaited_successor(&volume.name, volume.owner, store).is_some()
             || self.unreported_copy_node(volume).is_some()
             || volume.owner.node.and(self.awaited_node()).is_some()
     }

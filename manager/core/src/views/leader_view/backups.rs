@@ -16,7 +16,9 @@ impl LeaderView<'_> {
             it.backups.as_ref().is_some_and(|it| !self.store.awaits_secret(it)) && !it.removed && !is_held(it)
         });
         scheduled
-            .filter(|it| !self.observed.volumes.may_be_outdated(it) && self.is_ready_for_backups(it))
+            .filter(|it| {
+                !self.observed.volumes.may_be_outdated(it, self.store) && self.is_ready_for_backups(it)
+            })
             .cloned()
             .collect()
     }
