@@ -10,8 +10,6 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 
-use swarm_model::Protocol;
-
 use crate::netlink::{Attribute, Attributes, Batch, IpFamily, NetlinkError, Socket};
 use crate::sysctl::Sysctl;
 
@@ -109,39 +107,41 @@ pub fn delete_udp(
     delete_entries(socket, &found)
 }
 
-/// Deletes TCP connection attempts that got no reply from `backends`, so that their retransmission is balanced again.
-/// This delays an attempt in flight to a live backend by a second, so do not call it right after a backend leaves.
-pub fn delete_unreplied(
+/// Lists the TCP connection attempts whose destination is translated and has not replied.
+pub fn unreplied_connections(
     socket: &mut Socket,
     families: &[IpFamily],
-    backends: &BTreeSet<SocketAddrV4>,
-) -> Result<usize, NetlinkError> {
+) -> Result<Vec<ConntrackEntry>, NetlinkError> {
     let status = Some((IPS_DST_NAT, IPS_DST_NAT | IPS_SEEN_REPLY));
     let find = DumpFilter { protocol: libc::IPPROTO_TCP, backend: None, status };
-    let found = list_entries(socket, families, &find, |connection| {
-        connection.status & IPS_SEEN_REPLY == 0 && backends.contains(&connection.reply_source)
-    })?;
-    delete_entries(socket, &found)
+    list_entries(socket, families, &find, ConntrackEntry::is_unreplied)
 }
 
-/// Deletes a task's entries for service addresses that are translated to one of `tasks`: all entries for UDP, and
-/// unreplied entries for TCP. Takes up to 30 ms, because the kernel walks the table of the whole machine.
-pub fn delete_translated_to(
+/// Reads the entry again, without a scan. Returns `false` if it is gone or replaced.
+pub fn is_still_unreplied(socket: &mut Socket, entry: &ConntrackEntry) -> Result<bool, NetlinkError> {
+    let mut current = None;
+    let header = netfilter_header(entry.family);
+    let parse = |body: &[u8]| current = ConntrackEntry::parse(entry.family, body);
+    match socket.get("read a conntrack entry", CT_MSG_GET, &header, |a| entry.identify(a), parse) {
+        Err(error) if error.errno() != Some(libc::ENOENT) => Err(error),
+        _ => Ok(current.is_some_and(|it| it.id == entry.id && it.is_unreplied())),
+    }
+}
+
+/// Deletes a task's UDP entries for service addresses that are translated to one of `tasks`. Takes up to 30 ms, because
+/// the kernel walks the table of the whole machine.
+pub fn delete_udp_to(
     socket: &mut Socket,
     families: &[IpFamily],
-    protocol: Protocol,
     tasks: &BTreeSet<Ipv4Addr>,
 ) -> Result<usize, NetlinkError> {
-    let (protocol, mask) = match protocol {
-        Protocol::Udp => (libc::IPPROTO_UDP, IPS_DST_NAT),
-        Protocol::Tcp => (libc::IPPROTO_TCP, IPS_DST_NAT | IPS_SEEN_REPLY),
-    };
     if tasks.is_empty() {
         return Ok(0);
     }
-    let find = DumpFilter { protocol, backend: None, status: Some((IPS_DST_NAT, mask)) };
+    let find =
+        DumpFilter { protocol: libc::IPPROTO_UDP, backend: None, status: Some((IPS_DST_NAT, IPS_DST_NAT)) };
     let found = list_entries(socket, families, &find, |connection| {
-        connection.status & mask == IPS_DST_NAT && tasks.contains(connection.reply_source.ip())
+        connection.status & IPS_DST_NAT != 0 && tasks.contains(connection.reply_source.ip())
     })?;
     delete_entries(socket, &found)
 }
@@ -239,15 +239,7 @@ pub fn delete_entries(socket: &mut Socket, connections: &[ConntrackEntry]) -> Re
             CT_MSG_DELETE,
             flags,
             &header,
-            |a| {
-                a.bytes(TUPLE_ORIGINAL, &connection.original_tuple);
-                if let Some(id) = &connection.id {
-                    a.bytes(CTA_ID, id);
-                }
-                if let Some(zone) = connection.zone {
-                    a.be16(CTA_ZONE, zone);
-                }
-            },
+            |a| connection.identify(a),
         );
     }
     socket.execute(batch)?;
@@ -290,6 +282,20 @@ impl ConntrackEntry {
             original_destination: parse_endpoint(original, destination, PROTO_DESTINATION_PORT)?,
             reply_source: as_ipv4(parse_endpoint(find(TUPLE_REPLY)?.value, source, PROTO_SOURCE_PORT)?),
         })
+    }
+
+    fn identify(&self, attributes: &mut Attributes<'_>) {
+        attributes.bytes(TUPLE_ORIGINAL, &self.original_tuple);
+        if let Some(id) = &self.id {
+            attributes.bytes(CTA_ID, id);
+        }
+        if let Some(zone) = self.zone {
+            attributes.be16(CTA_ZONE, zone);
+        }
+    }
+
+    const fn is_unreplied(&self) -> bool {
+        self.status & (IPS_DST_NAT | IPS_SEEN_REPLY) == IPS_DST_NAT
     }
 
     fn is_translated(&self) -> bool {

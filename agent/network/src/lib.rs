@@ -31,6 +31,7 @@ mod shared_tables;
 mod sys;
 mod sysctl;
 pub mod tunnels;
+mod unanswered;
 
 pub use address_plan::{AddressPlan, AddressPlanError};
 pub use config::NodeNetworkConfig;

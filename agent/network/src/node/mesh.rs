@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddrV4};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use swarm_model::{MAX_BACKENDS, Protocol};
 
@@ -15,10 +15,8 @@ use crate::backend_slots;
 use crate::conntrack::{self, StaleFlows};
 use crate::netlink::{Batch, IpFamily, NetlinkError};
 use crate::nft::{Ownership, Table, Transaction, delete_expiring};
+use crate::unanswered::SCAN_DELAY;
 use crate::{Mesh, MeshError, reused_ports};
-
-/// The longest time that a healthy backend needs to accept a connection. Clients resend a SYN after a second.
-const BACKEND_REPLY_TIMEOUT: Duration = Duration::from_millis(200);
 
 impl NetworkState {
     pub fn apply_mesh(&mut self, mesh: &Mesh) -> Result<(), MeshError> {
@@ -232,9 +230,8 @@ impl NetworkState {
             warn_stale_conntrack(&error);
         }
         if !stale_flows.unreplied_backends.is_empty() {
-            let (_, removed) = self
-                .removed_backends
-                .get_or_insert_with(|| (Instant::now() + BACKEND_REPLY_TIMEOUT, BTreeSet::new()));
+            let (_, removed) =
+                self.removed_backends.get_or_insert_with(|| (Instant::now() + SCAN_DELAY, BTreeSet::new()));
             removed.extend(stale_flows.unreplied_backends);
         }
     }
@@ -260,7 +257,7 @@ impl NetworkState {
         self.removed_backends.as_ref().map(|(due, _)| *due)
     }
 
-    /// Takes the removed backends once [`BACKEND_REPLY_TIMEOUT`] has passed.
+    /// Takes the removed backends once [`SCAN_DELAY`] has passed.
     pub fn take_removed_backends(&mut self) -> Option<(&'static [IpFamily], BTreeSet<SocketAddrV4>)> {
         let (_, removed) = self.removed_backends.take_if(|(due, _)| *due <= Instant::now())?;
         Some((self.ip_families(), removed))

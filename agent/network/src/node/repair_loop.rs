@@ -19,8 +19,9 @@ use super::ruleset::{ENCRYPTED_LINK, TUNNEL_INTERFACE};
 use crate::netlink::route::SWARM_PROTOCOL;
 use crate::netlink::{Attribute, Monitor, Notification, Socket, Subsystem, rule};
 use crate::nft::TABLE;
-use crate::overlay::Overlays;
-use crate::{OpenError, conntrack, reused_ports};
+use crate::overlay::{FlowCleanup, Overlays};
+use crate::unanswered::UnansweredAttempts;
+use crate::{OpenError, reused_ports};
 
 /// The interval between full checks when the kernel reports no change.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(30);
@@ -160,12 +161,13 @@ fn run_repair_loop(
 fn delete_unanswered_flows(state: &Mutex<NetworkState>, overlays: &Mutex<Overlays>, socket: &mut Socket) {
     let removed = state.lock().take_removed_backends();
     if let Some((families, removed)) = removed
-        && let Err(error) = conntrack::delete_unreplied(socket, families, &removed)
+        && let Err(error) = UnansweredAttempts::find(socket, families, |it| removed.contains(it))
+            .and_then(|it| it.delete(socket))
     {
         warn_stale_conntrack(&error);
     }
     let clients = overlays.lock().take_flow_cleanups();
-    clients.into_iter().for_each(|client| client.run());
+    FlowCleanup::run_all(clients);
 }
 
 fn delete_misdirected_flows(state: &Mutex<NetworkState>, overlays: &Mutex<Overlays>, socket: &mut Socket) {
@@ -178,7 +180,7 @@ fn delete_misdirected_flows(state: &Mutex<NetworkState>, overlays: &Mutex<Overla
         warn_stale_conntrack(&error);
     }
     let clients = overlays.lock().reused_port_cleanups();
-    clients.into_iter().for_each(|client| client.run());
+    FlowCleanup::run_all(clients);
 }
 
 /// Repairs the node's network. Returns whether it was intact, and the time until the next audit (`None` to retry soon).

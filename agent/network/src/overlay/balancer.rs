@@ -177,9 +177,7 @@ impl Balancer {
             let udp_destinations =
                 udp_destinations.iter().filter_map(|element| removed.get(&decode_address(&element.key)?));
             let (families, tasks) = (self.ip_families(), udp_destinations.flatten().copied().collect());
-            if let Err(error) =
-                conntrack::delete_translated_to(&mut self.netfilter_socket, families, Protocol::Udp, &tasks)
-            {
+            if let Err(error) = conntrack::delete_udp_to(&mut self.netfilter_socket, families, &tasks) {
                 warn_stale_conntrack(&error);
             }
         }

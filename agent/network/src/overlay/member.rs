@@ -1,17 +1,16 @@
 //! A task's overlay membership and its slow operations: opening sockets, deleting interfaces and scanning conntrack.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::Ipv4Addr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
-
-use swarm_model::Protocol;
 
 use super::Overlay;
 use super::balancer::{self, Balancer};
 use super::primary::PrimaryNetwork;
 use crate::listeners::ListenerScanner;
 use crate::netlink::{Batch, IpFamily, NetlinkError, Socket, Subsystem, link};
+use crate::unanswered::UnansweredAttempts;
 use crate::{OverlayError, TaskError, conntrack, netns, reused_ports};
 
 #[derive(Debug)]
@@ -88,34 +87,45 @@ pub struct FlowCleanup {
 }
 
 impl FlowCleanup {
-    /// Deletes the conntrack entries so that the task retries another backend. The kernel scans host-wide tables.
-    pub fn run(self) {
-        let delete_flows = || {
-            let backends = match &self.attempts {
-                Attempts::ToBackends(backends) => backends,
-                Attempts::FromReusedPorts(flows) => {
-                    return reused_ports::delete(
-                        &mut Socket::open(Subsystem::Netfilter)?,
-                        self.families,
-                        flows,
-                    );
-                }
-            };
-            // Checking for pending connection attempts is 100 times cheaper than a conntrack scan.
-            if matches!(
-                ListenerScanner::open().and_then(|mut listeners| listeners.has_pending_connects()),
-                Ok(false)
-            ) {
-                return Ok(0);
+    /// Deletes the conntrack entries so that the tasks retry other backends. The tasks' waits for answers overlap.
+    pub fn run_all(cleanups: Vec<Self>) {
+        let delete = |(mut socket, attempts): (Socket, UnansweredAttempts)| {
+            if let Err(error) = attempts.delete(&mut socket) {
+                balancer::warn_stale_conntrack(&error);
             }
-            let mut socket = Socket::open(Subsystem::Netfilter)?;
-            conntrack::delete_translated_to(&mut socket, self.families, Protocol::Tcp, backends)
         };
-        match netns::within(self.netns.as_fd(), delete_flows) {
-            Ok(Ok(_)) => {}
-            Ok(Err(error)) => balancer::warn_stale_conntrack(&error),
-            Err(error) => balancer::warn_stale_conntrack(&error),
+        let mut waiting = VecDeque::new();
+        for cleanup in cleanups {
+            match netns::within(cleanup.netns.as_fd(), || cleanup.scan()) {
+                Ok(Ok(found)) => waiting.extend(found),
+                Ok(Err(error)) => balancer::warn_stale_conntrack(&error),
+                Err(error) => balancer::warn_stale_conntrack(&error),
+            }
+            let due = waiting.iter().take_while(|(_, it)| it.remaining_wait().is_zero()).count();
+            waiting.drain(..due).for_each(delete);
         }
+        waiting.into_iter().for_each(delete);
+    }
+
+    /// Returns the attempts that may still get an answer, and deletes the others. The kernel scans host-wide tables.
+    fn scan(&self) -> Result<Option<(Socket, UnansweredAttempts)>, NetlinkError> {
+        let backends = match &self.attempts {
+            Attempts::ToBackends(backends) => backends,
+            Attempts::FromReusedPorts(flows) => {
+                reused_ports::delete(&mut Socket::open(Subsystem::Netfilter)?, self.families, flows)?;
+                return Ok(None);
+            }
+        };
+        // Checking for pending connection attempts is 100 times cheaper than a conntrack scan.
+        if matches!(
+            ListenerScanner::open().and_then(|mut listeners| listeners.has_pending_connects()),
+            Ok(false)
+        ) {
+            return Ok(None);
+        }
+        let mut socket = Socket::open(Subsystem::Netfilter)?;
+        let attempts = UnansweredAttempts::find(&mut socket, self.families, |it| backends.contains(it.ip()))?;
+        Ok(Some((socket, attempts)))
     }
 }
 

@@ -17,7 +17,7 @@ mod underlay;
 
 pub use desired::Overlay;
 pub use dns_sockets::DnsSockets;
-pub use member::{OverlayMember, RemovedMember};
+pub use member::{FlowCleanup, OverlayMember, RemovedMember};
 pub use networks::Overlays;
 pub use primary::{Uplink, remove_primary_tables};
 pub use report::OverlayReport;

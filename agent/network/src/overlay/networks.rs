@@ -16,10 +16,9 @@ use super::segment::OverlaySegment;
 use super::underlay::{Underlay, Underlays, VxlanParams};
 use crate::address_plan::tunnel_mac;
 use crate::netlink::NetlinkError;
+use crate::unanswered::SCAN_DELAY;
 use crate::{OverlayError, TaskError};
 
-/// The longest time that a healthy backend needs to accept a connection. Clients resend a SYN after a second.
-const BACKEND_REPLY_TIMEOUT: Duration = Duration::from_millis(200);
 /// The time limit for one check of the tasks' nftables rules, because the check blocks network changes.
 const AUDIT_TIME_LIMIT: Duration = Duration::from_millis(20);
 
@@ -162,9 +161,8 @@ impl Overlays {
             }
         }
         if !removed.is_empty() {
-            let (_, later) = self
-                .removed_backends
-                .get_or_insert_with(|| (Instant::now() + BACKEND_REPLY_TIMEOUT, BTreeMap::new()));
+            let (_, later) =
+                self.removed_backends.get_or_insert_with(|| (Instant::now() + SCAN_DELAY, BTreeMap::new()));
             later.entry(number).or_default().extend(removed);
         }
         tunnel_result?;
@@ -318,7 +316,7 @@ impl Overlays {
         self.members.get(task).is_some_and(|it| it.bridge_ports.contains_key(&network))
     }
 
-    /// Returns a cleanup for each task that may be connecting to a removed backend, after [`BACKEND_REPLY_TIMEOUT`].
+    /// Returns a cleanup for each task that may be connecting to a removed backend, after [`SCAN_DELAY`].
     pub fn take_flow_cleanups(&mut self) -> Vec<FlowCleanup> {
         let Some((_, removed)) = self.removed_backends.take_if(|(due, _)| *due <= Instant::now()) else {
             return Vec::new();
