@@ -175,7 +175,9 @@ async fn run_to_completion<T: Send + 'static>(
 
 impl Local for LocalService {
     async fn status(&self, _: Request<v1::LocalStatusRequest>) -> Result<Response<v1::LocalStatus>, Status> {
-        Ok(self.status_response().await)
+        // The lock is tested first, so that a status without this flag includes the result of each earlier change.
+        let changing_membership = self.0.change_lock.try_lock().is_err();
+        Ok(self.status_response().await.map(|status| v1::LocalStatus { changing_membership, ..status }))
     }
 
     async fn init(&self, request: Request<v1::InitRequest>) -> Result<Response<v1::LocalStatus>, Status> {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use swarm_proto::v1;
 use swarm_proto::v1::local_client::LocalClient;
+use tokio::time::Instant;
 use tonic::transport::Channel;
 
 use super::package::{Package, PackageFormat, Platform};
@@ -24,6 +25,8 @@ pub const STAGED_SWARMCTL: &str = "/usr/local/lib/swarm-staging/usr/bin/swarmctl
 pub const PARALLEL_UPLOADS: usize = 4;
 /// The timeout of one `host.sh` step, long enough to upload 100 MB at 1 Mbit/s or to wait for the package manager.
 const STEP_TIMEOUT: Duration = Duration::from_secs(20 * 60);
+const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
+const MEMBERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub const OMIT_HOST_HINT: &str =
     "omit this host, or remove it from the context: swarmctl context update NAME --ssh HOST,HOST";
@@ -189,6 +192,21 @@ impl Host {
             self.report("unlocking");
             let request = v1::UnlockRequest { unlock_key: unlock_key.to_owned() };
             daemon.local.unlock(request).await.map_err(|error| self.failure(error))?;
+        }
+        Ok(daemon)
+    }
+
+    /// Connects like [`Self::connect_daemon`], and waits for an init, join or restore of an interrupted command, which
+    /// continues in the daemon.
+    pub async fn connect_settled(&self) -> Result<DaemonConnection> {
+        let mut daemon = self.connect_daemon("swarmctl").await?;
+        if daemon.status.changing_membership {
+            self.report("waiting for a change of the node's membership to finish");
+        }
+        let start = Instant::now();
+        while daemon.status.changing_membership && start.elapsed() < MEMBERSHIP_CHANGE_TIMEOUT {
+            tokio::time::sleep(MEMBERSHIP_POLL_INTERVAL).await;
+            daemon = daemon.refreshed().await.map_err(|failure| self.failure(failure))?;
         }
         Ok(daemon)
     }

@@ -17,6 +17,17 @@ digest() { sha256sum <"$1" | cut -d ' ' -f 1; }
 
 daemon_pid() { systemctl show --property MainPID --value swarmd; }
 
+# A daemon that is starting or stopping, e.g. for an interrupted command, has a process but does not answer.
+# The wait is limited to half of the timeout of a probe.
+wait_for_daemon() {
+  for _ in $(seq 45); do
+    case $(systemctl show --property SubState --value swarmd) in
+      start* | stop* | final*) sleep 1 ;;
+      *) break ;;
+    esac
+  done
+}
+
 # Waits for a step of an interrupted command, which continues on the server.
 lock() {
   exec 9>/run/swarm-install.lock
@@ -26,6 +37,7 @@ lock() {
 probe() {
   [ -d /run/systemd/system ] || fail "the host does not run Linux with systemd"
   has tar || fail "tar not found; install it, e.g. with: dnf install tar"
+  wait_for_daemon
   native=tar installed=none
   if has rpm; then native=rpm; fi
   if has dpkg; then native=deb; fi

@@ -105,7 +105,7 @@ fn check_context(files: &ContextStore, name: &str, cluster: &str) -> Result<()> 
 pub(super) async fn running_daemons(hosts: &[Host]) -> Result<Vec<Option<DaemonConnection>>> {
     let mut daemons = Vec::new();
     for host in hosts {
-        daemons.push(if host.runs_daemon { Some(host.connect_daemon("swarmctl").await?) } else { None });
+        daemons.push(if host.runs_daemon { Some(host.connect_settled().await?) } else { None });
     }
     Ok(daemons)
 }

@@ -3,7 +3,17 @@
 pid=$(cat /usr/local/pid 2>/dev/null || echo 0)
 [ -e "/proc/$pid/exe" ] || pid=0
 case $1 in
-  show) echo "$pid" ;;
+  show)
+    if [ "$3" = MainPID ]; then
+      echo "$pid"
+    elif [ "$pid" = 0 ]; then
+      echo dead
+    elif [ -S /run/swarm/swarmd.sock ]; then
+      echo running
+    else
+      echo start
+    fi
+    ;;
   is-system-running) cat /usr/local/state 2>/dev/null || echo running ;;
   reboot)
     # The daemon sees a host shutdown and starts again. Then the boot ID changes; see Servers::with_boot_ids.

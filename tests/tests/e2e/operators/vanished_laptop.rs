@@ -1,5 +1,6 @@
 //! Cuts the link for good at several points of commands that change a stack, its data or the cluster.
 
+use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -93,6 +94,47 @@ fn provisioning_continues_after_its_laptop_was_suspended_in_any_ssh_session() {
             suspended.push(child);
         }
     }
+    assert_eq!(servers.laptop.ok("node ls --format {{.Status}}"), "Ready\nReady\n");
+}
+
+#[test]
+fn provisioning_waits_for_a_daemon_that_an_interrupted_command_is_starting() {
+    let servers = Servers::start(1).with_launcher();
+    let start = servers.local_path(1, "start");
+    std::fs::write(&start, format!("sleep 4; {}", std::fs::read_to_string(&start).unwrap())).unwrap();
+    let pid = || std::fs::read_to_string(servers.local_path(1, "pid")).unwrap_or_default();
+    for (command, version) in [("cluster create s1", 1), ("cluster upgrade s1", 2)] {
+        let command = format!("{command} --accept-new-host-keys '{}'", servers.package(version));
+        let before = pid();
+        let interrupted = KillOnDrop(servers.laptop.command(&command).spawn().unwrap());
+        eventually("a new daemon starts", || ensure(pid() != before, &before));
+        drop(interrupted);
+        servers.laptop.ok(&command);
+    }
+    assert_eq!(servers.laptop.ok("node ls --format {{.Status}}"), "Ready\n");
+}
+
+#[test]
+fn provisioning_waits_for_a_join_that_an_interrupted_command_has_started() {
+    let servers = Servers::start(2).with_launcher();
+    let options = format!("--accept-new-host-keys '{}'", servers.package(1));
+    servers.laptop.ok(&format!("cluster create s1 {options}"));
+    let (command, manager) = (format!("node add s2 {options}"), servers.cluster.address(1));
+    // The join continues until its packets reach the manager again.
+    servers.cluster.nft(2, "add table ip cut; add chain ip cut out { type filter hook output priority 0; }");
+    servers.cluster.nft(2, &format!("add rule ip cut out ip daddr {manager} drop"));
+    let interrupted = KillOnDrop(servers.laptop.command(&command).spawn().unwrap());
+    eventually("the daemon dials the manager", || {
+        let dials = servers.shell(&format!("ssh -F config s2 ss -Htn state syn-sent dst {manager}"));
+        ensure(!dials.is_empty(), "no connection")
+    });
+    drop(interrupted);
+    let mut repeated = KillOnDrop(servers.laptop.command(&command).stderr(Stdio::piped()).spawn().unwrap());
+    let mut lines = BufReader::new(repeated.0.stderr.take().unwrap()).lines().map(Result::unwrap);
+    assert!(lines.any(|line| line.contains("waiting for") || line.contains("joining")));
+    servers.cluster.nft(2, "delete table ip cut");
+    let rest: Vec<String> = lines.collect();
+    assert!(repeated.0.wait().unwrap().success(), "{rest:?}");
     assert_eq!(servers.laptop.ok("node ls --format {{.Status}}"), "Ready\nReady\n");
 }
 
