@@ -92,6 +92,11 @@ impl ObservedState {
                 >= TUNNEL_SETUP_GRACE
     }
 
+    /// Whether probes between the nodes should succeed. They also fail while the node that sends them is not set up.
+    pub fn expects_tunnel_between(&self, node: NodeId, peer: NodeId) -> bool {
+        self.expects_tunnel_to(node) && self.expects_tunnel_to(peer)
+    }
+
     fn last_health_report(&self, node: NodeId) -> Option<&ReceivedHealth> {
         self.node_facts.get(&node)?.health.as_ref().filter(|_| self.is_responsive(node))
     }

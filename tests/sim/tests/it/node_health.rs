@@ -45,6 +45,26 @@ fn broken_tunnels_are_blamed_on_their_common_node_unless_it_is_down() {
 }
 
 #[test]
+fn a_tunnel_is_not_broken_while_either_end_sets_up_its_network() {
+    for (reporter, peer) in [(0, 1), (1, 0)] {
+        let mut world = TestWorld::with_agents(1, 1, 3);
+        world.run_for(Duration::from_secs(11));
+        let fault = (NodeCheck::Tunnel, FaultScope::Peer(overview(&mut world).nodes[peer].view.node.index));
+        world.restart_agent(1);
+        world.agents[1].withholds_acks = true;
+        let mut states_after = |seconds| {
+            world.run_for(Duration::from_secs(seconds));
+            report(&mut world, reporter, &[fault], Duration::ZERO);
+            Vec::from_iter(overview(&mut world).problems.iter().map(|it| it.state.clone()))
+        };
+        for seconds in [3, 15, 15] {
+            assert_eq!(states_after(seconds), [""; 0], "reported by {reporter}");
+        }
+        assert_eq!(states_after(15), ["tunnel is broken"], "the set-up may not take for ever");
+    }
+}
+
+#[test]
 fn a_wrong_clock_is_a_warning() {
     let mut world = TestWorld::with_agents(2, 1, 3);
     report(&mut world, 0, &[], Duration::ZERO);

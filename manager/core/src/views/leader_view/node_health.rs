@@ -80,8 +80,8 @@ impl LeaderView<'_> {
                 fault.detail.clone()
             }
             FaultScope::Peer(index) => {
-                let peer =
-                    self.store.node_by_index(index).filter(|peer| self.observed.expects_tunnel_to(*peer))?;
+                let peer = self.store.node_by_index(index);
+                let peer = peer.filter(|peer| self.observed.expects_tunnel_between(node, *peer))?;
                 match fault.detail.as_str() {
                     "" => format!(
                         "no reply from {} through the tunnel that carries overlay network traffic",
