@@ -221,9 +221,8 @@ impl OverviewCache {
             nodes,
         };
         let is_unresponsive = |node: &&NodeOverview| {
-            let (fleet, id) = (&view.observed.fleet, node.view.node.id);
-            let is_stale =
-                fleet.report_stale_at(id).is_some_and(|at| at <= now) || fleet.is_late_on_slow_link(id, now);
+            let is_stale = view.observed.fleet.report_stale_at(node.view.node.id).is_some_and(|at| at <= now)
+                || nodes::late_heartbeat_cause(view, &node.view.node, now).is_some();
             is_stale && node.view.state == swarm_model::NodeState::Ready
         };
         let unresponsive = overview.nodes.iter().filter(is_unresponsive).count();

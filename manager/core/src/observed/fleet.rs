@@ -29,6 +29,8 @@ use probe_pacing::ProbePacing;
 const RECONNECTS_PER_SECOND: u32 = 200;
 /// The limit on heartbeats per second from all nodes. With 2,000 nodes, a lost node is detected within 4 s.
 const MAX_HEARTBEAT_RATE: u64 = 1_500;
+/// A gap in an agent's messages that explains failed probes to its host, which agents report after 6 s at the earliest.
+pub(super) const HEARTBEAT_GAP: Duration = Duration::from_secs(5);
 /// Keeps probes from overloading the leader when many nodes are unresponsive at once, e.g. behind a dead switch or
 /// because the leader is already busy.
 const MAX_PROBES_PER_SECOND: u32 = 300;
@@ -62,6 +64,8 @@ struct NodeLiveness {
     has_reported: bool,
     /// The time of the agent's last message, or the time at which the leader started to track the node.
     last_contact: Timestamp,
+    /// When the agent's messages last resumed after a [`HEARTBEAT_GAP`].
+    resumed_at: Timestamp,
     /// The time of the host's last sign of life: an agent message or a probe response. It may lie in the future,
     /// because a probe response stays valid for a while.
     last_host_contact: Timestamp,
@@ -201,6 +205,7 @@ impl Fleet {
             session: None,
             has_reported: false,
             last_contact: now,
+            resumed_at: Timestamp::ZERO,
             last_host_contact: now,
             probe: None,
             reports_failed_probes: false,
@@ -276,6 +281,9 @@ impl Fleet {
 
     fn record_contact(&mut self, node: NodeId, now: Timestamp) -> Liveness {
         let Some(member) = self.members.get_mut(&node) else { return Liveness::Responsive };
+        if now.since(member.last_contact) >= HEARTBEAT_GAP {
+            member.resumed_at = now;
+        }
         member.last_contact = now;
         member.last_host_contact = now;
         member.probe = None;
@@ -338,6 +346,11 @@ impl Fleet {
 
     pub fn last_contact(&self, node: NodeId) -> Timestamp {
         self.members.get(&node).map_or(Timestamp::ZERO, |member| member.last_contact)
+    }
+
+    /// Since when the node has been in its state without a [`HEARTBEAT_GAP`].
+    pub fn uninterrupted_since(&self, node: NodeId) -> Timestamp {
+        self.members.get(&node).map_or(Timestamp::ZERO, |member| member.since.max(member.resumed_at))
     }
 
     pub fn state_since(&self, node: NodeId) -> Timestamp {

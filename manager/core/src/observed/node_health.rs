@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use swarm_model::{FaultScope, HealthReport, NodeFault, NodeId, NodeState, Timestamp};
+use swarm_model::{FaultScope, HealthReport, Node, NodeFault, NodeId, NodeState, Timestamp};
 
 use super::ObservedState;
-use super::fleet::Liveness;
+use super::fleet::{HEARTBEAT_GAP, Liveness};
+use crate::store::Store;
 
 /// Agents report every 15 s. An agent that is connected but has not reported for this long is stuck in a check.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -88,13 +89,24 @@ impl ObservedState {
         let set_up = self.node_facts.get(&node).map_or(Timestamp::ZERO, |it| it.mesh_since);
         self.is_responsive(node)
             && self.fleet.shutdown_notice(node).is_none()
-            && self.fleet.last_contact(node).since(self.fleet.state_since(node).max(set_up))
+            && self.fleet.last_contact(node).since(self.fleet.uninterrupted_since(node).max(set_up))
                 >= TUNNEL_SETUP_GRACE
     }
 
     /// Whether probes between the nodes should succeed. They also fail while the node that sends them is not set up.
     pub fn expects_tunnel_between(&self, node: NodeId, peer: NodeId) -> bool {
         self.expects_tunnel_to(node) && self.expects_tunnel_to(peer)
+    }
+
+    /// Whether the node's heartbeats have stopped and probes to it fail, so the cause is its host or link and no tunnel.
+    /// On a slow link, such a node keeps its session and counts as responsive for a while.
+    pub fn is_unreachable(&self, node: &Node, store: &Store, now: Timestamp) -> bool {
+        let reports_node = |reporter: NodeId| {
+            self.expects_tunnel_between(reporter, node.id)
+                && self.reported_faults(reporter).iter().any(|it| it.scope == FaultScope::Peer(node.index))
+        };
+        now.since(self.fleet.last_contact(node.id)) >= HEARTBEAT_GAP
+            && store.nodes().any(|reporter| reports_node(reporter.id))
     }
 
     fn last_health_report(&self, node: NodeId) -> Option<&ReceivedHealth> {

@@ -31,7 +31,7 @@ pub(super) fn fault_problems(
     let mut problems: Vec<Problem> = overviews.iter().filter_map(stale_health_problem).collect();
     problems.extend(node_problems(&faults, now));
     problems.extend(backend_problems(view, &faults, now));
-    problems.extend(tunnel_problems(view, &faults, now));
+    problems.extend(tunnel_problems(view, &tunnel_faults(view, &faults, now), now));
     problems.extend(task_problems(view, &faults, now));
     problems
 }
@@ -125,6 +125,21 @@ fn backend_problems(view: &LeaderView<'_>, faults: &[LocatedFault<'_>], now: Tim
         problem
     };
     faults.map(describe).collect()
+}
+
+/// Returns the faults of tunnels, except those with an unreachable end, which `nodes::problem` reports.
+fn tunnel_faults<'a>(
+    view: &LeaderView<'_>,
+    faults: &[LocatedFault<'a>],
+    now: Timestamp,
+) -> Vec<LocatedFault<'a>> {
+    let unreachable = view.store.nodes().filter(|node| view.observed.is_unreachable(node, view.store, now));
+    let unreachable: BTreeSet<u16> = unreachable.map(|node| node.index).collect();
+    let is_shown = |(node, fault, _): &LocatedFault<'_>| {
+        let FaultScope::Peer(peer) = fault.scope else { return false };
+        !unreachable.contains(&peer) && !unreachable.contains(&node.index)
+    };
+    faults.iter().copied().filter(is_shown).collect()
 }
 
 /// Groups broken tunnels by the node that has the most of them, which is their likely cause.

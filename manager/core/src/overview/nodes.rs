@@ -46,6 +46,7 @@ pub(super) fn node_problem(
         let cause = "swarmd stopped and has not started again".to_owned();
         return Some(new("silent", away, cause, vec![start()]));
     }
+    let late = late_heartbeat_cause(view, node, now);
     match overview.view.state {
         // Skip the node, because a single cluster-wide problem lists all nodes that have not reported.
         NodeState::Unknown => None,
@@ -63,10 +64,7 @@ pub(super) fn node_problem(
         NodeState::Ready if fleet.liveness(node.id) != Liveness::Responsive => {
             Some(new("silent", now, message, vec![start()]))
         }
-        NodeState::Ready if fleet.is_late_on_slow_link(node.id, now) => {
-            let cause = "the node is not sending heartbeats; its link was slow, so it is not marked down yet";
-            Some(new("silent", now, cause.to_owned(), vec![start()]))
-        }
+        NodeState::Ready if late.is_some() => Some(new("silent", now, late?.to_owned(), vec![start()])),
         NodeState::Ready if overview.view.manager_status == Some(ManagerStatus::Unreachable) => {
             let cause = format!(
                 "this manager is not responding to the leader, so it does not count towards the \
@@ -101,6 +99,20 @@ pub(super) fn node_problem(
             Some(Problem { is_warning: true, ..new("certificate ends", now, cause, renew) })
         }
     }
+}
+
+/// Describes a node whose heartbeats have stopped, but whose timeout is too long for it to count as unresponsive yet.
+pub(super) fn late_heartbeat_cause(
+    view: &LeaderView<'_>,
+    node: &Node,
+    now: Timestamp,
+) -> Option<&'static str> {
+    if view.observed.fleet.is_late_on_slow_link(node.id, now) {
+        return Some("the node is not sending heartbeats; its link was slow, so it is not marked down yet");
+    }
+    let cause =
+        "the node is not sending heartbeats, and probes from other nodes fail; it is not marked down yet";
+    view.observed.is_unreachable(node, view.store, now).then_some(cause)
 }
 
 pub(super) fn full_disk_remedies() -> Vec<Remedy> {

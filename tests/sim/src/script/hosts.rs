@@ -72,6 +72,14 @@ impl TestWorld {
         }
     }
 
+    /// Runs the world for `time` without messages from the agent, whose session stays open.
+    pub fn pause_agent(&mut self, host: usize, time: Duration) {
+        self.agents[host].stopped = true;
+        self.run_for(time);
+        self.agents[host].stopped = false;
+        self.schedule_step(host, Duration::ZERO);
+    }
+
     /// Restarts the agent process. Its tasks keep running.
     pub fn restart_agent(&mut self, host: usize) {
         self.stop_agent(host);

@@ -65,6 +65,54 @@ fn a_tunnel_is_not_broken_while_either_end_sets_up_its_network() {
 }
 
 #[test]
+fn the_outage_of_a_host_with_a_slow_link_is_no_broken_tunnel() {
+    for reporters in [&[0][..], &[2], &[0, 2]] {
+        let mut world = TestWorld::with_agents(1, 1, 3);
+        world.send_from_agent(1, AgentMessage::SlowLink);
+        let fault = (NodeCheck::Tunnel, FaultScope::Peer(overview(&mut world).nodes[1].view.node.index));
+        let states_after = |world: &mut TestWorld, seconds| {
+            world.run_for(Duration::from_secs(seconds));
+            // A changed report refreshes the overview.
+            for faults in [&[][..], &[fault]] {
+                for agent in reporters {
+                    report(world, *agent, faults, Duration::ZERO);
+                }
+            }
+            Vec::from_iter(overview(world).problems.iter().map(|it| it.state.clone()))
+        };
+        assert_eq!(states_after(&mut world, 11), ["tunnel is broken"], "the host is up");
+        world.power_off(1);
+        // The third failed probe is 6 s after the first.
+        for seconds in [6, 6, 6] {
+            assert_eq!(states_after(&mut world, seconds), ["silent"], "reported by {reporters:?}");
+            let overview = overview(&mut world);
+            assert_eq!(overview.problems[0].subject.name, "host-1");
+            assert!(overview.detail.contains("2 of 3 nodes are ready"), "{}", overview.detail);
+        }
+        assert_eq!(states_after(&mut world, 20), ["down"]);
+    }
+}
+
+#[test]
+fn probes_that_failed_during_a_gap_in_the_heartbeats_are_no_broken_tunnel() {
+    for (reporter, peer) in [(0, 1), (1, 0)] {
+        let mut world = TestWorld::with_agents(1, 1, 3);
+        world.send_from_agent(1, AgentMessage::SlowLink);
+        world.run_for(Duration::from_secs(11));
+        let fault = (NodeCheck::Tunnel, FaultScope::Peer(overview(&mut world).nodes[peer].view.node.index));
+        let session = world.agents[1].stream;
+        world.pause_agent(1, Duration::from_secs(8));
+        for (seconds, expected) in [(1, &[][..]), (5, &[]), (10, &["tunnel is broken"])] {
+            world.run_for(Duration::from_secs(seconds));
+            report(&mut world, reporter, &[fault], Duration::ZERO);
+            let states = Vec::from_iter(overview(&mut world).problems.iter().map(|it| it.state.clone()));
+            assert_eq!(states, expected, "reported by {reporter}");
+        }
+        assert_eq!(world.agents[1].stream, session, "a new session has a grace period of its own");
+    }
+}
+
+#[test]
 fn a_wrong_clock_is_a_warning() {
     let mut world = TestWorld::with_agents(2, 1, 3);
     report(&mut world, 0, &[], Duration::ZERO);
