@@ -102,10 +102,11 @@ impl ObservedState {
     /// On a slow link, such a node keeps its session and counts as responsive for a while.
     pub fn is_unreachable(&self, node: &Node, store: &Store, now: Timestamp) -> bool {
         let reports_node = |reporter: NodeId| {
-            self.expects_tunnel_between(reporter, node.id)
+            self.expects_tunnel_to(reporter)
                 && self.reported_faults(reporter).iter().any(|it| it.scope == FaultScope::Peer(node.index))
         };
         now.since(self.fleet.last_contact(node.id)) >= HEARTBEAT_GAP
+            && self.expects_tunnel_to(node.id)
             && store.nodes().any(|reporter| reports_node(reporter.id))
     }
 

@@ -57,7 +57,7 @@ fn stale_health_problem(overview: &NodeOverview) -> Option<Problem> {
     })
 }
 
-/// Reports node-wide faults, except faults that stop new tasks, which `nodes::problem` reports. All wrong clocks form
+/// Reports node-wide faults, except faults that stop new tasks, which `node_problem` reports. All wrong clocks form
 /// one problem, because the leader's clock may be the wrong one.
 fn node_problems(faults: &[LocatedFault<'_>], now: Timestamp) -> Vec<Problem> {
     let mut problems: BTreeMap<String, Problem> = BTreeMap::new();
@@ -127,7 +127,7 @@ fn backend_problems(view: &LeaderView<'_>, faults: &[LocatedFault<'_>], now: Tim
     faults.map(describe).collect()
 }
 
-/// Returns the faults of tunnels, except those with an unreachable end, which `nodes::problem` reports.
+/// Returns the faults of tunnels, except those with an unreachable end, which `node_problem` reports.
 fn tunnel_faults<'a>(
     view: &LeaderView<'_>,
     faults: &[LocatedFault<'a>],
