@@ -58,9 +58,8 @@ fn nodes_at_fault(observed: &ObservedState, store: &Store) -> BTreeSet<NodeId> {
             match fault.scope {
                 FaultScope::Backends | FaultScope::DeadDisk { .. } => drop(blamed.insert(node)),
                 FaultScope::Peer(index) => {
-                    let peer = store
-                        .node_by_index(index)
-                        .filter(|peer| observed.expects_tunnel_between(node, *peer));
+                    let peer =
+                        store.node_by_index(index).filter(|peer| observed.is_path_fault(node, *peer, fault));
                     tunnels.extend(peer.map(|peer| (node, peer)));
                 }
                 FaultScope::NewTasks | FaultScope::Node | FaultScope::Task(_) => {}

@@ -64,8 +64,8 @@ struct NodeLiveness {
     has_reported: bool,
     /// The time of the agent's last message, or the time at which the leader started to track the node.
     last_contact: Timestamp,
-    /// When the agent's messages last resumed after a [`HEARTBEAT_GAP`].
-    resumed_at: Timestamp,
+    /// The times of the messages before and after the last [`HEARTBEAT_GAP`].
+    last_gap: Option<(Timestamp, Timestamp)>,
     /// The time of the host's last sign of life: an agent message or a probe response. It may lie in the future,
     /// because a probe response stays valid for a while.
     last_host_contact: Timestamp,
@@ -205,7 +205,7 @@ impl Fleet {
             session: None,
             has_reported: false,
             last_contact: now,
-            resumed_at: Timestamp::ZERO,
+            last_gap: None,
             last_host_contact: now,
             probe: None,
             reports_failed_probes: false,
@@ -282,7 +282,7 @@ impl Fleet {
     fn record_contact(&mut self, node: NodeId, now: Timestamp) -> Liveness {
         let Some(member) = self.members.get_mut(&node) else { return Liveness::Responsive };
         if now.since(member.last_contact) >= HEARTBEAT_GAP {
-            member.resumed_at = now;
+            member.last_gap = Some((member.last_contact, now));
         }
         member.last_contact = now;
         member.last_host_contact = now;
@@ -348,9 +348,9 @@ impl Fleet {
         self.members.get(&node).map_or(Timestamp::ZERO, |member| member.last_contact)
     }
 
-    /// Since when the node has been in its state without a [`HEARTBEAT_GAP`].
-    pub fn uninterrupted_since(&self, node: NodeId) -> Timestamp {
-        self.members.get(&node).map_or(Timestamp::ZERO, |member| member.since.max(member.resumed_at))
+    /// The start and the end of the node's last [`HEARTBEAT_GAP`] that has ended.
+    pub fn last_gap(&self, node: NodeId) -> Option<(Timestamp, Timestamp)> {
+        self.members.get(&node)?.last_gap
     }
 
     pub fn state_since(&self, node: NodeId) -> Timestamp {

@@ -1,8 +1,9 @@
 //! The health reports of nodes, and which of their faults are current.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use swarm_model::{FaultScope, HealthReport, Node, NodeFault, NodeId, NodeState, Timestamp};
+use swarm_model::{FaultScope, HealthReport, Node, NodeCheck, NodeFault, NodeId, NodeState, Timestamp};
 
 use super::ObservedState;
 use super::fleet::{HEARTBEAT_GAP, Liveness};
@@ -18,6 +19,25 @@ const TUNNEL_SETUP_GRACE: Duration = Duration::from_secs(10);
 pub(crate) struct ReceivedHealth {
     report: HealthReport,
     at: Timestamp,
+    /// Since when the node has reported each failing probe without interruption.
+    failing_since: BTreeMap<Probe, Timestamp>,
+}
+
+/// A probe of another node. It identifies a fault across reports, in which the text of a tunnel fault can change.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Probe {
+    Tunnel { node_index: u16 },
+    Raft { address: String },
+}
+
+impl Probe {
+    fn of(fault: &NodeFault) -> Option<Self> {
+        match (fault.check, fault.scope) {
+            (_, FaultScope::Peer(node_index)) => Some(Self::Tunnel { node_index }),
+            (NodeCheck::Raft, FaultScope::Node) => Some(Self::Raft { address: fault.detail.clone() }),
+            _ => None,
+        }
+    }
 }
 
 impl ReceivedHealth {
@@ -45,7 +65,13 @@ impl ObservedState {
         let has_changed = known
             .as_ref()
             .is_none_or(|it| it.report.faults != report.faults || now.since(it.at) > REPORT_TIMEOUT);
-        *known = Some(ReceivedHealth { report, at: now });
+        let earlier = known.take().map(|it| it.failing_since).unwrap_or_default();
+        let with_start = |probe: Probe| {
+            let since = earlier.get(&probe).copied().unwrap_or(now);
+            (probe, since)
+        };
+        let failing_since = report.faults.iter().filter_map(Probe::of).map(with_start).collect();
+        *known = Some(ReceivedHealth { report, at: now, failing_since });
         has_changed
     }
 
@@ -84,26 +110,38 @@ impl ObservedState {
     }
 
     /// Whether other nodes should get replies from this node through the tunnel.
-    pub fn expects_tunnel_to(&self, node: NodeId) -> bool {
+    fn expects_tunnel_to(&self, node: NodeId) -> bool {
         // A host can lose its power and return without ever being marked as down.
         let set_up = self.node_facts.get(&node).map_or(Timestamp::ZERO, |it| it.mesh_since);
         self.is_responsive(node)
             && self.fleet.shutdown_notice(node).is_none()
-            && self.fleet.last_contact(node).since(self.fleet.uninterrupted_since(node).max(set_up))
+            && self.fleet.last_contact(node).since(self.fleet.state_since(node).max(set_up))
                 >= TUNNEL_SETUP_GRACE
     }
 
-    /// Whether probes between the nodes should succeed. They also fail while the node that sends them is not set up.
-    pub fn expects_tunnel_between(&self, node: NodeId, peer: NodeId) -> bool {
-        self.expects_tunnel_to(node) && self.expects_tunnel_to(peer)
+    /// Whether the state of `end`, which sends or receives the probes, explains a fault that `reporter` reports.
+    fn explains_fault(&self, end: NodeId, reporter: NodeId, fault: &NodeFault) -> bool {
+        let since = || self.last_health_report(reporter)?.failing_since.get(&Probe::of(fault)?).copied();
+        // A gap does not explain a fault that is older. Otherwise, a link that keeps stalling would hide it for ever.
+        let follows_gap = self.fleet.last_gap(end).is_some_and(|(start, resumed)| {
+            self.fleet.last_contact(end).since(resumed) < TUNNEL_SETUP_GRACE
+                && since().is_some_and(|since| since > start)
+        });
+        follows_gap || !self.expects_tunnel_to(end)
+    }
+
+    /// Whether a failing probe from `reporter` to `peer` shows a fault of the path, because both nodes should be reachable.
+    pub fn is_path_fault(&self, reporter: NodeId, peer: NodeId, fault: &NodeFault) -> bool {
+        !self.explains_fault(reporter, reporter, fault) && !self.explains_fault(peer, reporter, fault)
     }
 
     /// Whether the node's heartbeats have stopped and probes to it fail, so the cause is its host or link and no tunnel.
     /// On a slow link, such a node keeps its session and counts as responsive for a while.
     pub fn is_unreachable(&self, node: &Node, store: &Store, now: Timestamp) -> bool {
         let reports_node = |reporter: NodeId| {
-            self.expects_tunnel_to(reporter)
-                && self.reported_faults(reporter).iter().any(|it| it.scope == FaultScope::Peer(node.index))
+            self.reported_faults(reporter).iter().any(|fault| {
+                fault.scope == FaultScope::Peer(node.index) && !self.explains_fault(reporter, reporter, fault)
+            })
         };
         now.since(self.fleet.last_contact(node.id)) >= HEARTBEAT_GAP
             && self.expects_tunnel_to(node.id)

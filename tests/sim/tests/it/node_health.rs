@@ -113,6 +113,52 @@ fn probes_that_failed_during_a_gap_in_the_heartbeats_are_no_broken_tunnel() {
 }
 
 #[test]
+fn a_link_that_keeps_stalling_does_not_hide_a_broken_tunnel() {
+    for (reporter, peer) in [(0, 1), (1, 0)] {
+        for seconds_between_gaps in [2, 6, 12] {
+            let mut world = TestWorld::with_agents(1, 1, 3);
+            world.send_from_agent(1, AgentMessage::SlowLink);
+            world.run_for(Duration::from_secs(11));
+            let peer = FaultScope::Peer(overview(&mut world).nodes[peer].view.node.index);
+            let session = world.agents[1].stream;
+            let mut states_after_gap = |detail: &str| {
+                world.pause_agent(1, Duration::from_secs(6));
+                world.run_for(Duration::from_secs(1));
+                let fault = NodeFault { check: NodeCheck::Tunnel, scope: peer, detail: detail.to_owned() };
+                let report = HealthReport { faults: vec![fault], clock: world.now() };
+                world.send_from_agent(reporter, AgentMessage::Health(report));
+                world.run_for(Duration::from_millis(200));
+                let states = Vec::from_iter(overview(&mut world).problems.iter().map(|it| it.state.clone()));
+                world.run_for(Duration::from_secs(seconds_between_gaps - 1));
+                states
+            };
+            assert_eq!(states_after_gap(""), [""; 0], "the gap explains a new fault");
+            for detail in ["20% of packets", "", "30% of packets"] {
+                let states = states_after_gap(detail);
+                assert_eq!(states, ["tunnel is broken"], "by {reporter}, {seconds_between_gaps} s apart");
+            }
+            assert_eq!(world.agents[1].stream, session, "a new session has a grace period of its own");
+        }
+    }
+}
+
+#[test]
+fn each_gap_explains_probes_that_succeeded_before_it() {
+    let mut world = TestWorld::with_agents(1, 1, 3);
+    world.send_from_agent(1, AgentMessage::SlowLink);
+    world.run_for(Duration::from_secs(11));
+    let fault = (NodeCheck::Tunnel, FaultScope::Peer(overview(&mut world).nodes[1].view.node.index));
+    for _ in 0..4 {
+        world.pause_agent(1, Duration::from_secs(8));
+        for faults in [&[fault][..], &[]] {
+            world.run_for(Duration::from_secs(2));
+            report(&mut world, 0, faults, Duration::ZERO);
+            assert_eq!(overview(&mut world).problems, []);
+        }
+    }
+}
+
+#[test]
 fn a_wrong_clock_is_a_warning() {
     let mut world = TestWorld::with_agents(2, 1, 3);
     report(&mut world, 0, &[], Duration::ZERO);
@@ -290,6 +336,36 @@ fn faulty_nodes_are_a_problem_and_get_no_traffic_unless_most_nodes_are_faulty() 
             world.run_for(Duration::from_secs(10));
             assert_eq!(traffic_targets(&mut world), all);
         }
+    }
+}
+
+#[test]
+fn traffic_leaves_a_node_after_a_heartbeat_gap_only_if_its_tunnels_stay_broken() {
+    let mut world = serving_cluster(10, 1, 4);
+    world.send_from_agent(1, AgentMessage::SlowLink);
+    for expected in [&[0, 1, 2, 3][..], &[0, 2, 3], &[0, 2, 3], &[0, 2, 3]] {
+        world.pause_agent(1, Duration::from_secs(6));
+        world.run_for(Duration::from_secs(1));
+        report_faulty(&mut world, NodeCheck::Tunnel, &[1]);
+        assert_eq!(traffic_targets(&mut world), expected);
+    }
+}
+
+#[test]
+fn a_heartbeat_gap_explains_only_a_new_failure_to_reach_a_raft_port() {
+    let mut world = TestWorld::with_agents(1, 3, 3);
+    world.send_from_agent(1, AgentMessage::SlowLink);
+    world.run_for(Duration::from_secs(11));
+    let detail = overview(&mut world).nodes[1].view.node.manager_address.clone().unwrap();
+    let faults = vec![NodeFault { check: NodeCheck::Raft, scope: FaultScope::Node, detail }];
+    for expected in [&[][..], &["cut off from a manager"], &["cut off from a manager"]] {
+        world.pause_agent(1, Duration::from_secs(6));
+        world.run_for(Duration::from_secs(1));
+        let report = HealthReport { faults: faults.clone(), clock: world.now() };
+        world.send_from_agent(0, AgentMessage::Health(report));
+        world.run_for(Duration::from_secs(2));
+        let states = Vec::from_iter(overview(&mut world).problems.iter().map(|it| it.state.clone()));
+        assert_eq!(states, expected);
     }
 }
 

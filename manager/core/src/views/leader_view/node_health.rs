@@ -39,7 +39,6 @@ impl LeaderView<'_> {
         let status =
             manager.and_then(|it| self.raft_status.manager_status(it.raft_id, it.spec.role, self.raft_id));
         matches!(status, Some(ManagerStatus::Leader | ManagerStatus::Reachable))
-            && self.observed.expects_tunnel_to(node)
     }
 
     fn forwards_logs(&self, node: NodeId) -> bool {
@@ -69,7 +68,8 @@ impl LeaderView<'_> {
                 let peer =
                     self.store.managers().find(|it| it.manager_address.as_ref() == Some(&fault.detail))?;
                 let (name, address) = (wording::node_name(peer), &fault.detail);
-                (peer.id != node && self.is_in_quorum(node) && self.is_in_quorum(peer.id)).then(|| {
+                let are_in_quorum = self.is_in_quorum(node) && self.is_in_quorum(peer.id);
+                (peer.id != node && are_in_quorum && self.observed.is_path_fault(node, peer.id, fault)).then(|| {
                     format!(
                         "this node cannot connect to the manager {name} at {address}, so leader elections \
                          that need both managers will fail; allow that TCP port between them"
@@ -81,7 +81,7 @@ impl LeaderView<'_> {
             }
             FaultScope::Peer(index) => {
                 let peer = self.store.node_by_index(index);
-                let peer = peer.filter(|peer| self.observed.expects_tunnel_between(node, *peer))?;
+                let peer = peer.filter(|peer| self.observed.is_path_fault(node, *peer, fault))?;
                 match fault.detail.as_str() {
                     "" => format!(
                         "no reply from {} through the tunnel that carries overlay network traffic",
