@@ -1,7 +1,8 @@
 //! Runs the node's health checks and reports their faults, and the tasks' resource usage, to the leader.
 //!
 //! A check that hangs stops the reports, and the leader then shows the node's health as unknown. Faults that move traffic away
-//! from the node are reported even then, because a disk that hangs can block the other checks.
+//! from the node are reported even then, because a disk that hangs can block the other checks. The probes of other nodes
+//! run apart from the local checks, because the leader takes their results as current.
 
 pub(crate) mod data;
 pub mod mount_probe;
@@ -9,6 +10,7 @@ mod mounts;
 mod packet_loss;
 mod ports;
 mod raft;
+mod report_schedule;
 pub(crate) mod tunnel;
 mod usage;
 
@@ -18,27 +20,28 @@ use std::time::{Duration, Instant, SystemTime};
 
 use swarm_model::{AgentMessage, Assignment, HealthReport, NodeFault, Timestamp};
 use tokio::sync::watch;
-use tokio::time::MissedTickBehavior;
+use tokio::time::{Interval, MissedTickBehavior};
 
 use crate::core_queries::CoreQueries;
 use crate::executor::Executor;
 use crate::manager_connections::Managers;
+use report_schedule::ReportSchedule;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// How often the faults that the executor detects by itself are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// An unchanged report is repeated this often.
-const REPORT_INTERVAL: Duration = Duration::from_secs(15);
 
 /// A running task and the PID of its container's init process.
 type RunningTask = (Arc<Assignment>, i32);
 
 pub(crate) async fn monitor_health(executor: Arc<dyn Executor>, queries: CoreQueries, managers: Managers) {
     let ((checked, checks), (measured, losses)) = (watch::channel(Vec::new()), watch::channel(Vec::new()));
+    let (probed, probes) = watch::channel(Vec::new());
     tokio::select! {
-        () = run_checks(Arc::clone(&executor), queries.clone(), managers.clone(), checked) => {}
+        () = run_checks(Arc::clone(&executor), queries.clone(), checked) => {}
+        () = run_probes(Arc::clone(&executor), queries.clone(), managers.clone(), probed) => {}
         () = packet_loss::measure_packet_loss(queries.clone(), measured) => {}
-        () = report_faults(Arc::clone(&executor), managers.clone(), checks, losses) => {}
+        () = report_faults(Arc::clone(&executor), managers.clone(), checks, probes, losses) => {}
         () = usage::measure_usage(executor, queries, managers) => {}
     }
 }
@@ -47,37 +50,37 @@ async fn report_faults(
     executor: Arc<dyn Executor>,
     managers: Managers,
     mut checks: watch::Receiver<Vec<NodeFault>>,
+    mut probes: watch::Receiver<Vec<NodeFault>>,
     losses: watch::Receiver<Vec<NodeFault>>,
 ) {
-    let mut reported: Option<(Instant, Vec<NodeFault>)> = None;
+    let mut schedule = ReportSchedule::default();
     loop {
-        let has_checked = matches!(tokio::time::timeout(POLL_INTERVAL, checks.changed()).await, Ok(Ok(())));
-        let urgent = [executor.backend_faults(), losses.borrow().clone()].concat();
-        if !has_checked && urgent.is_empty() {
-            continue;
+        tokio::select! {
+            Ok(()) = checks.changed() => schedule.record_checks(checks.borrow().clone()),
+            Ok(()) = probes.changed() => schedule.record_probes(probes.borrow().clone()),
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
-        // Packet loss makes other probes of the same tunnel fail too, so omit faults with an urgent fault's scope.
-        let is_explained = |fault: &NodeFault| urgent.iter().any(|it| it.scope == fault.scope);
-        let others: Vec<NodeFault> = checks.borrow().iter().filter(|it| !is_explained(it)).cloned().collect();
-        let faults = [urgent, others].concat();
-        if reported.as_ref().is_none_or(|(at, known)| *known != faults || at.elapsed() >= REPORT_INTERVAL) {
-            managers.reports.faults.send(faults.clone());
-            reported = Some((Instant::now(), faults));
+        let urgent = [executor.backend_faults(), losses.borrow().clone()].concat();
+        if let Some(faults) = schedule.due_report(&urgent, Instant::now()) {
+            managers.reports.faults.send(faults);
         }
     }
 }
 
+fn round_timer() -> Interval {
+    let mut ticks = tokio::time::interval(CHECK_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    ticks
+}
+
+/// Checks the host and its tasks. Returns at once if the executor has no checks.
 async fn run_checks(
     executor: Arc<dyn Executor>,
     queries: CoreQueries,
-    managers: Managers,
     results: watch::Sender<Vec<NodeFault>>,
 ) {
-    let mut ticks = tokio::time::interval(CHECK_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut tunnel, mut ports, mut mounts) =
-        (tunnel::TunnelCheck::new(), ports::PortCheck::default(), mounts::MountCheck::default());
-    let mut raft = raft::RaftCheck::default();
+    let mut ticks = round_timer();
+    let (mut ports, mut mounts) = (ports::PortCheck::default(), mounts::MountCheck::default());
     let mut data = data::DataCheck::default();
     loop {
         ticks.tick().await;
@@ -85,17 +88,26 @@ async fn run_checks(
         let with_pid = |task: Arc<Assignment>| executor.container(task.task).map(|it| (task, it.init_pid()));
         let tasks: Vec<RunningTask> =
             queries.running_tasks().await.into_iter().filter_map(with_pid).collect();
+        let (host, mounts, ports) = tokio::join!(host, mounts.run(&tasks), ports.run(&tasks));
+        results.send_replace([host, mounts, ports, data.run(&tasks, &*executor)].concat());
+    }
+}
+
+/// Probes the tunnels to other nodes, and the Raft ports of other managers.
+async fn run_probes(
+    executor: Arc<dyn Executor>,
+    queries: CoreQueries,
+    managers: Managers,
+    results: watch::Sender<Vec<NodeFault>>,
+) {
+    let mut ticks = round_timer();
+    let (mut tunnel, mut raft) = (tunnel::TunnelCheck::new(), raft::RaftCheck::default());
+    loop {
+        ticks.tick().await;
         let peers = queries.other_nodes().await;
-        let found = tokio::join!(
-            host,
-            tunnel.run(&peers, Arc::clone(&executor), &managers),
-            raft.run(&managers),
-            mounts.run(&tasks),
-            ports.run(&tasks)
-        );
-        results.send_replace(
-            [<[Vec<NodeFault>; 5]>::from(found).concat(), data.run(&tasks, &*executor)].concat(),
-        );
+        let (tunnel, raft) =
+            tokio::join!(tunnel.run(&peers, Arc::clone(&executor), &managers), raft.run(&managers));
+        results.send_replace([tunnel, raft].concat());
     }
 }
 
