@@ -56,8 +56,8 @@ async fn report_faults(
     let mut schedule = ReportSchedule::default();
     loop {
         tokio::select! {
-            Ok(()) = checks.changed() => schedule.record_checks(checks.borrow().clone()),
-            Ok(()) = probes.changed() => schedule.record_probes(probes.borrow().clone()),
+            Ok(()) = checks.changed() => schedule.record_checks(checks.borrow().clone(), Instant::now()),
+            Ok(()) = probes.changed() => schedule.record_probes(probes.borrow().clone(), Instant::now()),
             () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
         let urgent = [executor.backend_faults(), losses.borrow().clone()].concat();
