@@ -207,7 +207,7 @@ pub fn verify_former_member(
     let (from, _) = crate::identity::validity_period(leaf).map_err(FormerMemberError::Identity)?;
     let valid_from = UnixTime::since_unix_epoch(from.duration_since(UNIX_EPOCH).unwrap_or_default());
     let verifier =
-        WebPkiClientVerifier::builder_with_provider(Arc::new(roots), crate::tls::crypto_provider()).build();
+        WebPkiClientVerifier::builder_with_provider(Arc::new(roots), swarm_tls::provider()).build();
     let verified =
         verifier.map_err(FormerMemberError::Verifier)?.verify_client_cert(leaf, intermediates, valid_from);
     verified.map_err(FormerMemberError::UnknownIssuer)?;

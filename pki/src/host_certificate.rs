@@ -71,10 +71,8 @@ pub fn read(text: &[u8], host: &str, source: CertificateSource) -> Result<Issued
         return Err(ReadError::NoCertificate);
     }
     let (key_pem, key) = private_key(&blocks)?;
-    let key = crate::tls::crypto_provider()
-        .key_provider
-        .load_private_key(key)
-        .map_err(|_| ReadError::UnsupportedKey)?;
+    let key =
+        swarm_tls::provider().key_provider.load_private_key(key).map_err(|_| ReadError::UnsupportedKey)?;
     let public_key = key.public_key().ok_or(ReadError::UnsupportedKey)?.to_vec();
     let (leaves, issuers): (Vec<_>, Vec<_>) =
         certificates.into_iter().partition(|it| it.x509.public_key().raw == public_key.as_slice());

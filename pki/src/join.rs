@@ -17,7 +17,7 @@ use tonic::Code;
 use crate::credentials::{Credentials, CredentialsError, NodeKey};
 use crate::dial::{DialError, connect};
 use crate::manager_address::{ManagerAddressError, manager_addresses, port_of, with_port};
-use crate::tls::{TlsError, anonymous_client_config, client_config, crypto_provider, finish_config};
+use crate::tls::{TlsError, anonymous_client_config, client_config, finish_config};
 use crate::token::{JoinToken, RootDigest};
 
 /// The timeout for fetching the root certificate, and for issuing a certificate, which waits for a Raft write.
@@ -305,7 +305,7 @@ pub(crate) fn call_error(address: &str, status: &tonic::Status) -> AttemptError 
 
 /// Trusts any server. It is used only to fetch the root certificate, which is public and checked by its digest.
 fn unverified_config() -> Arc<ClientConfig> {
-    let config = ClientConfig::builder_with_provider(crypto_provider())
+    let config = ClientConfig::builder_with_provider(swarm_tls::provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("ring has TLS 1.3")
         .dangerous()

@@ -7,7 +7,7 @@ macro_rules! verify_signatures {
         verify_signatures!(verify_tls13_signature);
 
         fn supported_verify_schemes(&self) -> Vec<rustls::SignatureScheme> {
-            crate::tls::crypto_provider().signature_verification_algorithms.supported_schemes()
+            swarm_tls::provider().signature_verification_algorithms.supported_schemes()
         }
     };
     ($method:ident) => {
@@ -17,7 +17,7 @@ macro_rules! verify_signatures {
             certificate: &rustls::pki_types::CertificateDer<'_>,
             signed: &rustls::DigitallySignedStruct,
         ) -> Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
-            let algorithms = crate::tls::crypto_provider().signature_verification_algorithms;
+            let algorithms = swarm_tls::provider().signature_verification_algorithms;
             rustls::crypto::$method(message, certificate, signed, &algorithms)
         }
     };

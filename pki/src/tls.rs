@@ -5,7 +5,6 @@
 use std::sync::Arc;
 
 use rustls::client::{Resumption, WantsClientCert, WebPkiServerVerifier};
-use rustls::crypto::CryptoProvider;
 use rustls::pki_types::CertificateDer;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{ClientConfig, ConfigBuilder, RootCertStore, ServerConfig};
@@ -44,7 +43,7 @@ pub fn reporting_server_config(
     credentials: &Credentials,
     report: impl Fn(NodeId) + Send + Sync + 'static,
 ) -> Result<Arc<ServerConfig>, TlsError> {
-    let provider = crypto_provider();
+    let provider = swarm_tls::provider();
     let roots = Arc::new(root_store(credentials.roots()?)?);
     let verifier = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&provider))
         .allow_unauthenticated()
@@ -79,7 +78,7 @@ pub(crate) fn anonymous_client_config(root: CertificateDer<'static>) -> Result<A
 pub(crate) fn client_builder(
     roots: Vec<CertificateDer<'static>>,
 ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, TlsError> {
-    let builder = ClientConfig::builder_with_provider(crypto_provider())
+    let builder = ClientConfig::builder_with_provider(swarm_tls::provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(TlsError::Protocol)?;
     Ok(builder.dangerous().with_custom_certificate_verifier(server_verifier(root_store(roots)?)?))
@@ -92,12 +91,9 @@ pub(crate) fn finish_config(mut config: ClientConfig) -> Arc<ClientConfig> {
 }
 
 pub(crate) fn server_verifier(roots: RootCertStore) -> Result<Arc<SkewTolerantVerifier>, TlsError> {
-    let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), crypto_provider()).build();
+    let verifier =
+        WebPkiServerVerifier::builder_with_provider(Arc::new(roots), swarm_tls::provider()).build();
     verifier.map(|verifier| Arc::new(SkewTolerantVerifier(verifier))).map_err(TlsError::Verifier)
-}
-
-pub(crate) fn crypto_provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
 }
 
 pub(crate) fn root_store(roots: Vec<CertificateDer<'static>>) -> Result<RootCertStore, TlsError> {

@@ -2,7 +2,7 @@
 #![allow(unsafe_code)]
 
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, IntoRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command};
 
@@ -16,12 +16,6 @@ pub fn spawn_within(netns: OwnedFd, command: &mut Command) -> io::Result<Child> 
         command.pre_exec(move || Ok(setns(netns.as_fd(), CloneFlags::CLONE_NEWNET)?));
     }
     command.spawn()
-}
-
-/// Wraps an open netlink descriptor in the `netlink_sys` socket type.
-pub fn netlink_socket(socket: OwnedFd) -> netlink_sys::Socket {
-    // SAFETY: the descriptor is open, and its ownership is transferred.
-    unsafe { netlink_sys::Socket::from_raw_fd(socket.into_raw_fd()) }
 }
 
 /// Returns the cookie of the socket's network namespace. The kernel never reuses a cookie.

@@ -5,7 +5,6 @@ use std::io;
 use std::sync::{Arc, LazyLock};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::ring;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -15,7 +14,7 @@ use tokio_rustls::TlsConnector;
 use crate::socket;
 
 static CONNECTOR: LazyLock<TlsConnector> = LazyLock::new(|| {
-    let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let builder = ClientConfig::builder_with_provider(swarm_tls::provider())
         .with_safe_default_protocol_versions()
         .expect("ring supports the default versions");
     let config = builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyCertificate));
@@ -74,6 +73,6 @@ impl ServerCertVerifier for AnyCertificate {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        ring::default_provider().signature_verification_algorithms.supported_schemes()
+        swarm_tls::provider().signature_verification_algorithms.supported_schemes()
     }
 }

@@ -28,7 +28,7 @@ struct CertificateEntry {
 
 impl Certificates {
     pub fn acceptor(self: &Arc<Self>) -> Result<TlsAcceptor, rustls::Error> {
-        let mut config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        let mut config = ServerConfig::builder_with_provider(swarm_tls::provider())
             .with_safe_default_protocol_versions()?
             .with_no_client_auth()
             .with_cert_resolver(self.clone());
@@ -81,7 +81,7 @@ fn parse(source: &Certificate) -> anyhow::Result<Arc<CertifiedKey>> {
     // Discard the parser's error, because it may quote the private key.
     let key = PrivateKeyDer::from_pem_slice(source.key.as_bytes())
         .map_err(|_| anyhow::anyhow!("the private key is not valid PEM"))?;
-    Ok(Arc::new(CertifiedKey::from_der(chain, key, &ring::default_provider())?))
+    Ok(Arc::new(CertifiedKey::from_der(chain, key, &swarm_tls::provider())?))
 }
 
 impl ResolvesServerCert for Certificates {

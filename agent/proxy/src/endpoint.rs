@@ -227,6 +227,7 @@ impl BackendLease {
     }
 
     /// Sends the request. On failure, the error contains the request if none of it was sent.
+    #[expect(clippy::result_large_err, reason = "the type is hyper's, and the response is nearly as large")]
     pub async fn send(
         &mut self,
         request: Request<Upload>,

@@ -17,7 +17,6 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use swarm_errors::chain;
 use swarm_image::Hasher;
 use tokio::runtime::Handle;
-use tokio_rustls::rustls;
 
 use super::step_cache::ScratchDir;
 use super::{Build, StepError};
@@ -68,8 +67,7 @@ impl Build {
         directory: &Path,
         node_runtime: Handle,
     ) -> io::Result<()> {
-        // Another part of the process may already have installed a crypto provider. Any provider works.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        swarm_tls::install_provider();
         let url: Url = url.parse().map_err(io::Error::other)?;
         let name = url.path_segments().and_then(|mut parts| parts.next_back()).unwrap_or_default();
         let name = percent_encoding::percent_decode_str(name).decode_utf8_lossy();
@@ -135,7 +133,7 @@ impl Build {
 
 fn parse_http_date(text: &str) -> Option<SystemTime> {
     let at = jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(text).ok()?;
-    Some(at.into())
+    at.try_into().ok()
 }
 
 /// Resolves host names in the node's network namespace.

@@ -227,7 +227,7 @@ async fn list_frames(channel: Channel, digest: Digest) -> Result<Vec<Frame>, Sta
             _ => status,
         });
     let frames = listed?.into_inner().frames;
-    let frames = frames.chunks_exact(FRAME_ENTRY_BYTES).filter_map(|bytes| {
+    let frames = frames.as_chunks::<FRAME_ENTRY_BYTES>().0.iter().filter_map(|bytes| {
         let (length, hash) = bytes.split_first_chunk()?;
         let digest = <[u8; 32]>::try_from(hash).ok()?.into();
         Some(Frame { bytes: u32::from_be_bytes(*length), digest })

@@ -44,7 +44,7 @@ impl Encoder {
 
     pub fn encode_record(&self, entry: &LogEntry) -> Vec<u8> {
         let priority = self.facility * 8 + severity(entry.stream);
-        let time = entry.time.to_zoned(self.zone.clone()).strftime(self.time_format);
+        let time = entry.time.to_zoned_datetime(self.zone.clone()).strftime(self.time_format);
         let mut record = format!("<{priority}>{time} {} ", self.header).into_bytes();
         // An entry has no newline, but some receivers also end a record at NUL.
         record.extend(entry.bytes.iter().map(|&byte| if byte == 0 { b' ' } else { byte }));

@@ -7,16 +7,16 @@ use std::sync::Arc;
 
 use swarm_model::SyslogTls;
 use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use tokio_rustls::rustls::{ClientConfig, crypto};
 
 /// The read limit for a PEM file: several times the size of a system's CA bundle.
 const MAX_PEM_BYTES: u64 = 1 << 20;
 
 /// Builds a TLS connector. Each call rereads the files, so that renewed certificates are used. Blocks.
 pub(super) fn build_connector(options: &SyslogTls) -> io::Result<TlsConnector> {
-    let provider = Arc::new(crypto::ring::default_provider());
+    let provider = swarm_tls::provider();
     let verifier = match &options.ca_cert {
         _ if options.skip_verify => Arc::new(swarm_proxy::AnyCertificate),
         Some(path) => load_pem(path, |pem| swarm_image::certificate_verifier(pem).ok())?,

@@ -70,7 +70,6 @@ fn current_netns() -> io::Result<File> {
 }
 
 /// Runs the process until its interfaces are deleted. Must be called before any thread is started.
-#[must_use]
 pub fn main() -> ExitCode {
     match run() {
         Ok(()) => ExitCode::SUCCESS,

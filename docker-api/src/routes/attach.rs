@@ -112,8 +112,7 @@ pub async fn attach(call: ApiCall) -> Result {
         stdout: call.query_flag("stdout"),
         stderr: call.query_flag("stderr"),
     };
-    let detach_keys =
-        Some(DetachKeys::parse(call.query_text("detachKeys").unwrap_or(""))?).filter(|_| framing.tty);
+    let detach_keys = framing.tty.then_some(DetachKeys::parse(call.query_text("detachKeys").unwrap_or(""))?);
     let console = call.sessions().console(container.id());
     let reading = Arc::clone(&console.output_reader_lock).read_owned().await;
     hijack(call, framing, move |call, input, output| async move {

@@ -167,8 +167,7 @@ impl Webhook {
 
 /// Builds a client for one request. Alerts are rare, so its root certificates are not kept in memory.
 fn build_client(url: &Url) -> Result<Client, String> {
-    // Installing the TLS crypto provider fails only if one is already installed, which is harmless.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    swarm_tls::install_provider();
     let builder = || {
         let builder = Client::builder().user_agent(concat!("swarm/", env!("CARGO_PKG_VERSION")));
         builder.redirect(Policy::none()).timeout(REQUEST_TIMEOUT)

@@ -50,8 +50,7 @@ pub(super) async fn read_body(response: &mut reqwest::Response, max_bytes: usize
 
 /// Returns a builder for clients that have timeouts and follow no redirects.
 pub(super) fn client_builder() -> ClientBuilder {
-    // Installing the TLS crypto provider fails only if one is already installed, which is harmless.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    swarm_tls::install_provider();
     Client::builder()
         .user_agent(concat!("swarmd/", env!("CARGO_PKG_VERSION")))
         .redirect(Policy::none())

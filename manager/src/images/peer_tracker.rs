@@ -165,7 +165,7 @@ impl PeerTracker {
 
 impl TrackedImage {
     fn record_hashes(&mut self, now: Instant, request: &TrackerRequest<'_>) {
-        for hash in request.hashes.chunks_exact(HASH_ENTRY_BYTES).take(MAX_HASHES_PER_POLL) {
+        for hash in request.hashes.as_chunks::<HASH_ENTRY_BYTES>().0.iter().take(MAX_HASHES_PER_POLL) {
             let chunk = *hash.first_chunk().expect("a hash has its piece's number in front");
             // A duplicate hash also counts as progress, because the node that first reported it may be gone.
             self.last_progress = now;

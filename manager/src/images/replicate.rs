@@ -143,6 +143,7 @@ impl Images {
         None
     }
 
+    #[expect(clippy::result_large_err, reason = "one result per download costs nothing")]
     async fn fetch_blob_from(&self, node: NodeId, address: &str, digest: Digest) -> Result<(), FetchError> {
         let download_error = |status| FetchError::Download { node, digest, status };
         let channel = self.0.peers.dial(node, address).await?;

@@ -199,8 +199,7 @@ async fn get_json<T: DeserializeOwned>(client: &Client, url: &Url) -> Result<T, 
 
 /// Builds a client for one fetch. Fetches are rare, so the root certificates are not kept in memory.
 fn build_client(url: &Url, ca: &str) -> Result<Client, String> {
-    // Installing the TLS crypto provider fails only if one is already installed, which is harmless.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    swarm_tls::install_provider();
     let builder = Client::builder().user_agent(concat!("swarmd/", env!("CARGO_PKG_VERSION")));
     let mut builder = builder.redirect(Policy::none());
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
@@ -211,7 +210,9 @@ fn build_client(url: &Url, ca: &str) -> Result<Client, String> {
         builder.tls_certs_only([])
     } else {
         let verifier = swarm_image::certificate_verifier(ca).map_err(|error| chain(&error))?;
-        let tls = rustls::ClientConfig::builder().dangerous().with_custom_certificate_verifier(verifier);
+        let tls = rustls::ClientConfig::builder_with_provider(swarm_tls::provider());
+        let tls = tls.with_safe_default_protocol_versions().map_err(|error| chain(&error))?;
+        let tls = tls.dangerous().with_custom_certificate_verifier(verifier);
         builder.tls_backend_preconfigured(tls.with_no_client_auth())
     };
     builder.build().map_err(|error| chain(&error))

@@ -274,10 +274,13 @@ async fn a_faulty_slow_or_unreachable_issuer_admits_no_job() {
 #[tokio::test]
 async fn a_private_ca_is_trusted_only_for_the_rule_that_names_it() {
     let Some(key) = SigningKey::generate("a") else { return };
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    swarm_tls::install_provider();
     let server = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let private = PrivatePkcs8KeyDer::from(server.signing_key.serialize_der());
-    let tls = rustls::ServerConfig::builder().with_no_client_auth();
+    let tls = rustls::ServerConfig::builder_with_provider(swarm_tls::provider())
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth();
     let tls = tls.with_single_cert(vec![server.cert.der().clone()], private.into()).unwrap();
     let mut issuer = TestIssuer::start(&key, Some(Arc::new(tls).into())).await;
     let token = key.sign(&issuer.claims());

@@ -4,6 +4,8 @@ use std::fmt;
 use std::path::Path;
 use std::time::Duration;
 
+use bech32::Bech32;
+use bech32::primitives::decode::CheckedHrpstring;
 use serde::{Deserialize, Serialize};
 
 use crate::{Actor, Command, Timestamp, check_file_name, is_normalized_path};
@@ -25,8 +27,11 @@ pub fn check_age_recipients(recipients: &[String]) -> Result<(), String> {
     if recipients.len() > MAX_RECIPIENTS {
         return Err(format!("a backup can be encrypted to at most {MAX_RECIPIENTS} keys"));
     }
-    recipients.iter().try_for_each(|recipient| match bech32::decode(recipient) {
-        Ok((prefix, key, bech32::Variant::Bech32)) if prefix == "age" && key.len() == RECIPIENT_GROUPS => {
+    recipients.iter().try_for_each(|recipient| match CheckedHrpstring::new::<Bech32>(recipient) {
+        Ok(key)
+            if key.hrp().to_lowercase() == "age"
+                && key.data_part_ascii_no_checksum().len() == RECIPIENT_GROUPS =>
+        {
             Ok(())
         }
         _ if recipient.contains("AGE-SECRET-KEY") => {
@@ -292,9 +297,8 @@ mod tests {
 
     #[test]
     fn a_recipient_is_an_age_public_key_and_errors_do_not_repeat_it() {
-        let key =
-            bech32::encode("age", bech32::ToBase32::to_base32(&[7; 32]), bech32::Variant::Bech32).unwrap();
-        assert_eq!(check_age_recipients(&[key.clone(), key.clone()]), Ok(()));
+        let key = bech32::encode::<Bech32>(bech32::Hrp::parse("age").unwrap(), &[7; 32]).unwrap();
+        assert_eq!(check_age_recipients(&[key.clone(), key.to_uppercase()]), Ok(()));
         assert!(check_age_recipients(&vec![key.clone(); MAX_RECIPIENTS + 1]).is_err());
         let typos = (0..key.len()).map(|at| {
             format!("{}{}{}", &key[..at], if &key[at..=at] == "x" { 'y' } else { 'x' }, &key[at + 1..])

@@ -200,9 +200,7 @@ impl ReceivedTree {
 
     fn remove_files(&mut self, removed_list: &[u8]) -> io::Result<()> {
         let top = self.root_dir().canonicalize()?;
-        let marks = removed_list
-            .chunks_exact(size_of::<FileFingerprint>())
-            .map(|mark| FileFingerprint::from_le_bytes(mark.try_into().expect("chunks of this size")));
+        let marks = removed_list.as_chunks().0.iter().copied().map(FileFingerprint::from_le_bytes);
         let mut paths: Vec<PathBuf> = marks.filter_map(|mark| self.files.remove(&mark)).collect();
         // Remove a directory's entries before the directory itself.
         paths.sort_unstable_by(|one, other| other.cmp(one));

@@ -78,7 +78,7 @@ impl Worker {
     /// Returns the next chunk of the result, or `None` once the result is complete and intact.
     pub async fn next_chunk(&mut self) -> io::Result<Option<Bytes>> {
         let (kind, bytes) = self.receive_frame(IDLE_TIMEOUT).await?;
-        Ok(Some(bytes).filter(|_| kind != FrameKind::End))
+        Ok((kind != FrameKind::End).then_some(bytes))
     }
 
     /// Returns all backups, oldest first.

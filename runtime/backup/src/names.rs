@@ -69,8 +69,10 @@ impl Backup {
         let plain = file.strip_suffix(ENCRYPTED_EXTENSION);
         let name = plain.unwrap_or(file).strip_suffix(FILE_EXTENSION)?;
         let time = name.strip_suffix(SCHEDULED_SUFFIX);
-        let at =
-            DateTime::strptime(TIME_PARSE_FORMAT, time.unwrap_or(name)).ok()?.to_zoned(TimeZone::UTC).ok()?;
+        let at = DateTime::strptime(TIME_PARSE_FORMAT, time.unwrap_or(name))
+            .ok()?
+            .to_zoned_datetime(TimeZone::UTC)
+            .ok()?;
         let (name, is_scheduled, is_encrypted) = (name.to_owned(), time.is_some(), plain.is_some());
         Some(Self {
             name,

@@ -61,7 +61,7 @@ impl Bucket {
         let url: Url = endpoint.parse().map_err(|error| invalid(format!("{error}")))?;
         let is_plain = url.scheme() == "http";
         let found = rusty_s3::Bucket::new(url, style, bucket.clone(), region.clone());
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        swarm_tls::install_provider();
         let http = Client::builder()
             .user_agent(concat!("swarm/", env!("CARGO_PKG_VERSION")))
             .connect_timeout(CONNECT_TIMEOUT)

@@ -53,7 +53,7 @@ pub fn build_blueprint(launch: &LaunchRecord, confidential: ConfidentialData) ->
         (READ_ONLY_PATHS.map(PathBuf::from).to_vec(), masked_paths())
     };
     Ok(Blueprint {
-        hostname: Some(spec.hostname.clone()).filter(|_| !spec.host_uts),
+        hostname: (!spec.host_uts).then_some(spec.hostname.clone()),
         domain_name: spec.domain_name.clone().filter(|_| !spec.host_uts),
         root: Root::Layers(spec.layers.clone()),
         read_only_root: spec.read_only_root,

@@ -47,7 +47,7 @@ impl MemoryReservation {
     pub fn try_grow(&mut self, bytes: u64) -> bool {
         let take = |left: u64| left.checked_sub(bytes);
         let taken =
-            self.memory.remaining_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok();
+            self.memory.remaining_bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok();
         self.bytes += if taken { bytes } else { 0 };
         taken
     }

@@ -25,12 +25,12 @@ pub fn documents(text: &str, file: &Arc<str>, budget: &ParseBudget) -> Result<Ve
     let mut documents = Vec::new();
     loop {
         match reader.next()? {
-            (Event::DocumentStart(..), _) => {
+            (Event::DocumentStart { .. }, _) => {
                 reader.anchors.clear();
                 let (event, place) = reader.next()?;
                 documents.push(reader.read_node(event, place, 0)?);
             }
-            (Event::StreamEnd, _) => return Ok(documents),
+            (Event::StreamEnd { .. }, _) => return Ok(documents),
             _ => {}
         }
     }
@@ -96,7 +96,7 @@ struct AnchoredNode {
 impl<'a> Reader<'a> {
     fn next(&mut self) -> Result<(Event<'a>, SourcePosition), Error> {
         match self.events.next() {
-            Some(Ok((Event::Scalar(text, ..), span))) if text.contains(INVALID_UTF8_MARKER) => {
+            Some(Ok((Event::Scalar { value: text, .. }, span))) if text.contains(INVALID_UTF8_MARKER) => {
                 Err(Error::invalid_utf8().at(&self.position(&span.start)))
             }
             Some(Ok((event, span))) => Ok((event, self.position(&span.start))),
@@ -105,7 +105,7 @@ impl<'a> Reader<'a> {
                 let hint = no_break_space_hint(self.text, error.marker().line()).unwrap_or_default();
                 Err(Error::new(format!("invalid YAML: {}{hint}", error.kind())).at(&place))
             }
-            None => Ok((Event::StreamEnd, SourcePosition { file: self.file.clone(), line: 0, column: 0 })),
+            None => Ok((Event::stream_end(), SourcePosition { file: self.file.clone(), line: 0, column: 0 })),
         }
     }
 
@@ -120,10 +120,16 @@ impl<'a> Reader<'a> {
             return Err(nesting_error(&place));
         }
         let (value, anchor, tag) = match event {
-            Event::Scalar(text, style, anchor, tag) => (scalar(&text, style, tag.as_deref()), anchor, tag),
-            Event::SequenceStart(_, anchor, tag) => (Value::List(self.read_list(depth + 1)?), anchor, tag),
-            Event::MappingStart(_, anchor, tag) => (Value::Map(self.read_map(depth + 1)?), anchor, tag),
-            Event::Alias(anchor) => return self.resolve_alias(anchor, &place, depth),
+            Event::Scalar { value, style, anchor_id, tag, .. } => {
+                (scalar(&value, style, tag.as_deref()), anchor_id, tag)
+            }
+            Event::SequenceStart { anchor_id, tag, .. } => {
+                (Value::List(self.read_list(depth + 1)?), anchor_id, tag)
+            }
+            Event::MappingStart { anchor_id, tag, .. } => {
+                (Value::Map(self.read_map(depth + 1)?), anchor_id, tag)
+            }
+            Event::Alias { anchor_id, .. } => return self.resolve_alias(anchor_id, &place, depth),
             _ => return Err(Error::new("invalid YAML: expected a value").at(&place)),
         };
         let mut node = Node::new(value, &place);
@@ -155,7 +161,7 @@ impl<'a> Reader<'a> {
         let mut list = Vec::new();
         loop {
             let (event, place) = self.next()?;
-            if matches!(event, Event::SequenceEnd) {
+            if matches!(event, Event::SequenceEnd { .. }) {
                 return Ok(list);
             }
             let node = self.read_node(event, place, depth)?;
@@ -169,10 +175,10 @@ impl<'a> Reader<'a> {
         let (mut map, mut merged) = (Map::new(), None);
         loop {
             let (event, place) = self.next()?;
-            if matches!(event, Event::MappingEnd) {
+            if matches!(event, Event::MappingEnd { .. }) {
                 break;
             }
-            let merges = matches!(&event, Event::Scalar(text, ScalarStyle::Plain, _, _) if text == "<<");
+            let merges = matches!(&event, Event::Scalar { value, style: ScalarStyle::Plain { .. }, .. } if value == "<<");
             let key = self.read_node(event, place, depth)?;
             let (event, place) = self.next()?;
             let mut value = self.read_node(event, place, depth)?;
@@ -222,7 +228,7 @@ fn apply_merge_key(map: &mut Map, merged: Node) -> Result<(), Error> {
 
 fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Value {
     match tag.map(Tag::core_suffix) {
-        None if style == ScalarStyle::Plain => resolve(text),
+        None if matches!(style, ScalarStyle::Plain { .. }) => resolve(text),
         Some(Some(kind)) if kind != "str" => resolve(text),
         _ => Value::Text(text.to_owned()),
     }

@@ -25,7 +25,7 @@ impl FromStr for DetachKeys {
 }
 
 fn parse_key(text: &str) -> Option<u8> {
-    let single = |text: &str| Some(*text.as_bytes().first()?).filter(|_| text.len() == 1);
+    let single = |text: &str| (text.len() == 1).then_some(*text.as_bytes().first()?);
     match text.strip_prefix("ctrl-") {
         Some(letter) => match single(letter)? {
             letter @ (b'a'..=b'z' | b'@' | b'['..=b'_') => Some(letter & 0x1f),

@@ -2,14 +2,14 @@
 
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
-use jiff::{Timestamp, Zoned};
+use jiff::{Timestamp, ZonedDateTime};
 
 use crate::cli::parse;
 use crate::failure::{Failure, Result};
 
 /// Parses a duration, date, time or Unix timestamp into microseconds since the epoch. Earlier times become 0.
 pub fn parse_micros(flag: &str, text: &str) -> Result<u64> {
-    let time = resolve_time(text, &Zoned::now()).ok_or_else(|| {
+    let time = resolve_time(text, &ZonedDateTime::now()).ok_or_else(|| {
         Failure::usage(format!("{flag}: invalid time {text:?}")).hint(
             "use a duration (10m), a date (2020-01-02), a local time (2020-01-02T03:04:05), \
              an RFC 3339 time (2020-01-02T03:04:05Z) or Unix seconds (1577934245)",
@@ -18,7 +18,7 @@ pub fn parse_micros(flag: &str, text: &str) -> Result<u64> {
     Ok(u64::try_from(time.as_microsecond()).unwrap_or(0))
 }
 
-fn resolve_time(text: &str, now: &Zoned) -> Option<Timestamp> {
+fn resolve_time(text: &str, now: &ZonedDateTime) -> Option<Timestamp> {
     // "0" is also a valid duration, but Docker reads it as the epoch.
     if text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') {
         return parse_unix_time(text);
@@ -51,7 +51,8 @@ mod tests {
 
     fn resolved(text: &str) -> Option<String> {
         let now: Timestamp = "2021-06-01T12:00:00Z".parse().unwrap();
-        resolve_time(text, &now.to_zoned(TimeZone::fixed(jiff::tz::offset(2)))).map(|time| time.to_string())
+        resolve_time(text, &now.to_zoned_datetime(TimeZone::fixed(jiff::tz::offset(2))))
+            .map(|time| time.to_string())
     }
 
     #[test]

@@ -111,8 +111,7 @@ async fn request_token(url: &Url, bearer: &str) -> std::result::Result<String, S
     struct TokenResponse {
         value: String,
     }
-    // Installing the TLS crypto provider fails only if one is already installed, which is harmless.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    swarm_tls::install_provider();
     let failed = |error: reqwest::Error| chain(&error.without_url());
     let mut builder = Client::builder().user_agent(concat!("swarmctl/", env!("CARGO_PKG_VERSION")));
     if url.scheme() == "http" {

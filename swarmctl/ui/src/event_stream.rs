@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use maud::{Markup, html};
+use maud::{Html, html};
 use swarm_proto::v1;
 use swarm_proto::v1::ObjectKind;
 use tokio::sync::{mpsc, oneshot};
@@ -123,7 +123,7 @@ fn log_subscription(subject: &v1::Subject, view: &View) -> Option<v1::SubscribeL
 
 /// Streams log lines to a tab. A failed subscription resumes after the last received line.
 async fn follow_logs(site: Arc<Dashboard>, mut request: v1::SubscribeLogsRequest, out: mpsc::Sender<Bytes>) {
-    let cleared = out.send(encode_event("put", &empty_logs().0)).await;
+    let cleared = out.send(encode_event("put", &empty_logs().into_string())).await;
     let mut was_failing = false;
     while cleared.is_ok() && !out.is_closed() {
         let subscription = site.cluster.logs(request.clone()).await;
@@ -132,7 +132,7 @@ async fn follow_logs(site: Arc<Dashboard>, mut request: v1::SubscribeLogsRequest
             let _ = out
                 .send(encode_event(
                     "log",
-                    &render_log_lines(&[v1::LogEntry { notice, ..Default::default() }]).0,
+                    &render_log_lines(&[v1::LogEntry { notice, ..Default::default() }]).into_string(),
                 ))
                 .await;
         }
@@ -148,7 +148,7 @@ async fn follow_logs(site: Arc<Dashboard>, mut request: v1::SubscribeLogsRequest
                 }
                 entries.sort_by_key(|entry| entry.at);
                 request.since = entries.last().map_or(0, |entry| entry.at).max(request.since);
-                if out.send(encode_event("log", &render_log_lines(&entries).0)).await.is_err() {
+                if out.send(encode_event("log", &render_log_lines(&entries).into_string())).await.is_err() {
                     return;
                 }
             }
@@ -157,7 +157,7 @@ async fn follow_logs(site: Arc<Dashboard>, mut request: v1::SubscribeLogsRequest
     }
 }
 
-fn render_log_lines(entries: &[v1::LogEntry]) -> Markup {
+fn render_log_lines(entries: &[v1::LogEntry]) -> Html {
     let clock = Clock::local();
     let excess = entries.len().saturating_sub(MAX_LINES_PER_EVENT);
     html! {
@@ -186,7 +186,7 @@ mod tests {
             slot: 1,
             ..Default::default()
         };
-        let html = render_log_lines(&[line("<script>x</script>\r\n\nevent: put\ndata: <b>")]).0;
+        let html = render_log_lines(&[line("<script>x</script>\r\n\nevent: put\ndata: <b>")]).into_string();
         assert!(html.contains("&lt;script&gt;") && !html.contains("<script"), "{html}");
         let sent = encode_event("log", &html);
         let sent = String::from_utf8_lossy(&sent);
@@ -200,7 +200,7 @@ mod tests {
             v1::LogEntry { line: vec![b'x'; 10_000].into(), ..Default::default() };
             MAX_LINES_PER_EVENT + 7
         ];
-        let html = render_log_lines(&entries).0;
+        let html = render_log_lines(&entries).into_string();
         assert!(
             html.contains("7 lines skipped") && html.len() < MAX_LINES_PER_EVENT * (MAX_LINE_BYTES + 100)
         );

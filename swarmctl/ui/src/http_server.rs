@@ -171,12 +171,15 @@ async fn handle_search(site: &Dashboard, query: &str) -> Response<Body> {
     let snapshot = site.cluster.snapshot().await;
     let found = site.find(&snapshot, &search_text).await;
     if query_value(query, "list").is_some() {
-        return html_response(StatusCode::OK, render_suggestions(&found).0);
+        return html_response(StatusCode::OK, render_suggestions(&found).into_string());
     }
     let Some(place) =
         exact_match_url(&found, &search_text).and_then(|place| HeaderValue::try_from(place).ok())
     else {
-        return html_response(StatusCode::OK, site.render_search(&snapshot, &search_text, &found).html.0);
+        return html_response(
+            StatusCode::OK,
+            site.render_search(&snapshot, &search_text, &found).html.into_string(),
+        );
     };
     let mut response = text_response(StatusCode::SEE_OTHER, "");
     response.headers_mut().insert(LOCATION, place);
@@ -188,7 +191,10 @@ async fn handle_page(site: &Dashboard, path: &str, query: &str) -> Response<Body
         return text_response(StatusCode::NOT_FOUND, "Page not found. The dashboard is at /\n");
     };
     let snapshot = site.cluster.snapshot().await;
-    html_response(StatusCode::OK, site.render_page(&view, &snapshot, &mut TabState::default()).await.html.0)
+    html_response(
+        StatusCode::OK,
+        site.render_page(&view, &snapshot, &mut TabState::default()).await.html.into_string(),
+    )
 }
 
 fn handle_event_stream(site: Arc<Dashboard>, path: &str, query: &str) -> Response<Body> {
@@ -206,7 +212,7 @@ async fn handle_terminal_page(site: &Dashboard, task: &str) -> Response<Body> {
     let subject = site.cluster.explain(ObjectKind::Task, task).await.ok().and_then(|it| it.subject);
     let name = subject.as_ref().map_or(task, |subject| subject.name.as_str());
     let page = terminal::render_page(&site.name, site.access_level, task, name);
-    let mut response = html_response(StatusCode::OK, page.0);
+    let mut response = html_response(StatusCode::OK, page.into_string());
     let policy =
         HeaderValue::try_from(format!("{CONTENT_POLICY}; {TERMINAL_DIRECTIVE}")).expect("ASCII text");
     response.headers_mut().insert(CONTENT_SECURITY_POLICY, policy);

@@ -20,7 +20,7 @@ mod usage;
 
 use std::collections::VecDeque;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use swarm_proto::v1;
 use swarm_proto::v1::ObjectKind;
 
@@ -64,13 +64,13 @@ pub enum AccessLevel {
 pub struct LiveElements(pub Vec<String>);
 
 impl LiveElements {
-    pub fn register(&mut self, part: Markup) -> Markup {
-        self.0.push(part.0.clone());
+    pub fn register(&mut self, part: Html) -> Html {
+        self.0.push(part.clone().into_string());
         part
     }
 
     /// Sends no update while the element is loading, because the page may already show its content.
-    pub fn register_unless_loading(&mut self, is_loading: bool, part: Markup) -> Markup {
+    pub fn register_unless_loading(&mut self, is_loading: bool, part: Html) -> Html {
         if is_loading { part } else { self.register(part) }
     }
 }
@@ -111,7 +111,7 @@ impl StatusMark {
 }
 
 /// Renders a screen's headline, which summarizes the status.
-pub fn headline(mark: Option<StatusMark>, verdict: &str, detail: &Markup) -> Markup {
+pub fn headline(mark: Option<StatusMark>, verdict: &str, detail: &Html) -> Html {
     html! {
         div.verdict #verdict {
             h1 { @if let Some(mark) = mark { i class=(mark.class()) {} } (verdict) }
@@ -120,12 +120,12 @@ pub fn headline(mark: Option<StatusMark>, verdict: &str, detail: &Markup) -> Mar
     }
 }
 
-pub fn subject_link(subject: &v1::Subject) -> Markup {
+pub fn subject_link(subject: &v1::Subject) -> Html {
     object_link(subject.kind(), &subject.name)
 }
 
 /// Renders an object's name, as a link if the object has a page.
-pub fn object_link(kind: ObjectKind, name: &str) -> Markup {
+pub fn object_link(kind: ObjectKind, name: &str) -> Html {
     html! {
         @match object_url(kind, name) {
             Some(address) => a href=(address) { (name) },

@@ -12,7 +12,7 @@ mod search;
 mod stack;
 mod volume;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::parts::{LiveElements, RenderContext, StatusMark, headline};
 
@@ -39,7 +39,7 @@ pub struct Screen {
     /// The `swarmctl` command that is equivalent to this screen.
     pub command: String,
     pub search_text: String,
-    pub main: Markup,
+    pub main: Html,
 }
 
 impl Screen {
@@ -48,7 +48,7 @@ impl Screen {
         ctx: &RenderContext<'_>,
         breadcrumbs: Vec<(String, String)>,
         command: String,
-        main: Markup,
+        main: Html,
     ) -> Self {
         let name = breadcrumbs.last().map(|(name, _)| name.clone()).unwrap_or_default();
         let status_mark = StatusMark::from_problems(&ctx.overview.problems);

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use maud::Markup;
+use maud::Html;
 use swarm_proto::v1;
 use swarm_proto::v1::ObjectKind;
 use tokio::sync::oneshot;
@@ -77,7 +77,7 @@ impl TabState {
 /// A rendered page and its live-updated elements.
 pub struct RenderedPage {
     pub title: String,
-    pub html: Markup,
+    pub html: Html,
     pub live_elements: LiveElements,
 }
 

@@ -20,7 +20,8 @@ impl Clock {
     /// Formats Unix time in microseconds as `13:11`, `Tue 16:40` or `9 Dec 17:52`. Returns an empty string for 0.
     pub fn format_time(&self, micros: u64) -> String {
         let Some(time) = timestamp(micros) else { return String::new() };
-        let (then, today) = (time.to_zoned(self.zone.clone()), self.now.to_zoned(self.zone.clone()));
+        let (then, today) =
+            (time.to_zoned_datetime(self.zone.clone()), self.now.to_zoned_datetime(self.zone.clone()));
         let pattern = match (today.date() == then.date(), self.now.duration_since(time).as_secs().abs()) {
             (true, _) => "%H:%M",
             (false, ..WEEKDAY_MAX_AGE_SECONDS) => "%a %H:%M",
@@ -31,19 +32,19 @@ impl Clock {
 
     /// Formats a time of day with seconds, e.g. `13:16:58`.
     pub fn format_seconds(&self, micros: u64) -> String {
-        let time = timestamp(micros).map(|time| time.to_zoned(self.zone.clone()));
+        let time = timestamp(micros).map(|time| time.to_zoned_datetime(self.zone.clone()));
         time.map_or_else(String::new, |time| time.strftime("%H:%M:%S").to_string())
     }
 
     /// Formats a date, e.g. `9 Dec`.
     pub fn format_date(&self, micros: u64) -> String {
-        let time = timestamp(micros).map(|time| time.to_zoned(self.zone.clone()));
+        let time = timestamp(micros).map(|time| time.to_zoned_datetime(self.zone.clone()));
         time.map_or_else(String::new, |time| time.strftime("%-d %b").to_string())
     }
 
     /// Formats a time with its full date, e.g. `9 Dec 2026 17:52`.
     pub fn format_full_time(&self, micros: u64) -> String {
-        let time = timestamp(micros).map(|time| time.to_zoned(self.zone.clone()));
+        let time = timestamp(micros).map(|time| time.to_zoned_datetime(self.zone.clone()));
         time.map_or_else(String::new, |time| time.strftime("%-d %b %Y %H:%M").to_string())
     }
 

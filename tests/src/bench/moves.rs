@@ -104,8 +104,11 @@ fn measure_downtime(cluster: &Cluster, options: &Options) -> anyhow::Result<Down
     let timestamps = read("/data/times");
     let timestamps: Vec<f64> = timestamps.lines().map(str::parse).collect::<Result<_, _>>()?;
     // The first start has no preceding stop.
-    let times =
-        timestamps[1..].chunks_exact(2).map(|pair| Duration::from_secs_f64(rounded(pair[1] - pair[0])));
+    let times = timestamps[1..]
+        .as_chunks::<2>()
+        .0
+        .iter()
+        .map(|pair| Duration::from_secs_f64(rounded(pair[1] - pair[0])));
     Ok(Downtimes { label: "from its end until it begins elsewhere", times: times.collect() })
 }
 

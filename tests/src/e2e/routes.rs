@@ -52,7 +52,7 @@ impl RouteClient {
         });
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(pem.as_bytes()).expect("PEM")).expect("a CA certificate");
-        let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let builder = ClientConfig::builder_with_provider(swarm_tls::provider());
         let builder = builder.with_safe_default_protocol_versions().expect("ring supports them");
         let tls = Arc::new(builder.with_root_certificates(roots).with_no_client_auth());
         Self { tls: Some(tls), ..Self::http(cluster.address(node), host) }

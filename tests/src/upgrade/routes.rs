@@ -119,7 +119,7 @@ fn stop_load(load: RouteLoad) -> anyhow::Result<u64> {
 fn tls_config_trusting(certificates: [CertificateDer<'_>; 2]) -> anyhow::Result<Arc<ClientConfig>> {
     let mut roots = RootCertStore::empty();
     certificates.into_iter().try_for_each(|certificate| roots.add(certificate))?;
-    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let builder = ClientConfig::builder_with_provider(swarm_tls::provider());
     let mut config =
         builder.with_safe_default_protocol_versions()?.with_root_certificates(roots).with_no_client_auth();
     // A resumed session would report the certificate of the first handshake.

@@ -389,7 +389,9 @@ fn parse(body: &[u8]) -> Option<Link> {
         vxlan: data.filter(|_| is_vxlan).and_then(parse_vxlan),
         up: u32::from_ne_bytes(body.get(8..12)?.try_into().ok()?) & IFF_UP != 0,
         ipv4_settings: settings
-            .chunks_exact(4)
+            .as_chunks::<4>()
+            .0
+            .iter()
             .map(|b| u32::from_ne_bytes([b[0], b[1], b[2], b[3]]))
             .collect(),
     })

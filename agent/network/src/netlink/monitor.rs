@@ -3,8 +3,10 @@
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 
+use rustix::net::RecvFlags;
+
 use super::message::{HEADER_LENGTH, messages};
-use super::socket::{RECEIVE_BUFFER_BYTES, open};
+use super::socket::{open, receive_datagram};
 use super::{NetlinkError, Subsystem};
 
 /// Receives notifications about changes in the network namespace in which it was opened.
@@ -27,7 +29,7 @@ impl Monitor {
     pub fn open(subsystem: Subsystem, groups: &[u32]) -> Result<Self, NetlinkError> {
         let subscribe = || {
             let socket = open(subsystem)?;
-            socket.set_non_blocking(true)?;
+            socket.set_nonblocking(true)?;
             groups.iter().try_for_each(|&group| socket.add_membership(group))?;
             Ok(socket)
         };
@@ -41,15 +43,13 @@ impl Monitor {
     pub fn drain_changes(&self, mut matters: impl FnMut(Notification<'_>) -> bool) -> bool {
         let mut found = false;
         loop {
-            let mut buffer = Vec::with_capacity(RECEIVE_BUFFER_BYTES);
-            match self.socket.recv(&mut buffer, 0) {
-                Ok(_) => {}
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+            let buffer = match receive_datagram(&self.socket, RecvFlags::empty()) {
+                Ok(buffer) => buffer,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return found,
                 // The buffer overflowed and notifications were lost. Other errors also count as a change, which is
                 // harmless.
                 Err(_) => return true,
-            }
+            };
             found |= messages(&buffer).any(|message| {
                 matters(Notification {
                     kind: u16::from_ne_bytes([message[4], message[5]]),

@@ -4,10 +4,12 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
 
-use netlink_sys::SocketAddr;
-use netlink_sys::protocols::{NETLINK_GENERIC, NETLINK_NETFILTER, NETLINK_ROUTE, NETLINK_SOCK_DIAG};
+use libc::{NETLINK_GENERIC, NETLINK_NETFILTER, NETLINK_ROUTE, NETLINK_SOCK_DIAG};
 use nix::sys::socket::{setsockopt, sockopt};
 use nix::sys::time::TimeVal;
+use rustix::buffer::spare_capacity;
+use rustix::io::retry_on_intr;
+use rustix::net::{RecvFlags, recv};
 use thiserror::Error;
 
 use super::intent::{KernelFeature, RequestNeeds};
@@ -17,7 +19,7 @@ use crate::sys;
 /// The kernel responds during the send call, so this timeout only matters on a failing machine.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The kernel sends dumps in datagrams of at most 32 KiB.
-pub(super) const RECEIVE_BUFFER_BYTES: usize = 64 * 1024;
+const RECEIVE_BUFFER_BYTES: usize = 64 * 1024;
 /// Batches are split, because each unread acknowledgement takes about 1 KiB of the 208 KiB receive buffer.
 const MESSAGES_PER_SEND: usize = 128;
 /// The maximum number of attempts for a dump that concurrent changes keep interrupting.
@@ -95,9 +97,15 @@ pub(super) fn open(subsystem: Subsystem) -> io::Result<netlink_sys::Socket> {
         Subsystem::SocketDiagnosis => NETLINK_SOCK_DIAG,
         Subsystem::Generic => NETLINK_GENERIC,
     };
-    let mut socket = netlink_sys::Socket::new(protocol)?;
+    let socket = netlink_sys::Socket::new(protocol)?;
     socket.bind_auto()?;
     Ok(socket)
+}
+
+pub(super) fn receive_datagram(socket: &netlink_sys::Socket, flags: RecvFlags) -> io::Result<Vec<u8>> {
+    let mut buffer = Vec::with_capacity(RECEIVE_BUFFER_BYTES);
+    retry_on_intr(|| recv(socket, spare_capacity(&mut buffer), flags))?;
+    Ok(buffer)
 }
 
 impl Socket {
@@ -112,7 +120,7 @@ impl Socket {
             if sys::netns_cookie(socket.as_fd())? != sys::netns_cookie(open(subsystem)?.as_fd())? {
                 return Ok(None);
             }
-            let socket = sys::netlink_socket(socket);
+            let socket = netlink_sys::Socket::from(socket);
             discard_responses(&socket)?;
             Self::init(socket).map(Some)
         };
@@ -124,9 +132,8 @@ impl Socket {
         socket.set_ext_ack(true)?;
         let limit = TimeVal::new(RESPONSE_TIMEOUT.as_secs().cast_signed(), 0);
         setsockopt(&socket, sockopt::ReceiveTimeout, &limit)?;
-        let mut address = SocketAddr::new(0, 0);
-        socket.get_address(&mut address)?;
-        Ok(Self { socket, port: address.port_number(), next_sequence: 1 })
+        let port = socket.local_addr()?.port_number();
+        Ok(Self { socket, port, next_sequence: 1 })
     }
 
     /// Returns the port ID, which identifies this socket in the kernel's notifications.
@@ -306,14 +313,8 @@ impl Socket {
 
     /// Reads one datagram, and calls `each` with every message's sequence number, meaning and bytes.
     fn receive(&self, action: &str, mut each: impl FnMut(u32, Response, &[u8])) -> Result<(), NetlinkError> {
-        let mut buffer = Vec::with_capacity(RECEIVE_BUFFER_BYTES);
-        loop {
-            match self.socket.recv(&mut buffer, 0) {
-                Ok(_) => break,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(source) => return Err(NetlinkError::Io { action: action.to_owned(), source }),
-            }
-        }
+        let buffer = receive_datagram(&self.socket, RecvFlags::empty())
+            .map_err(|source| NetlinkError::Io { action: action.to_owned(), source })?;
         for message in messages(&buffer) {
             let sequence = u32::from_ne_bytes([message[8], message[9], message[10], message[11]]);
             each(sequence, Response::from_message(message), message);
@@ -331,11 +332,9 @@ impl AsFd for Socket {
 /// Discards responses that a killed process left unread, which would be mistaken for responses to new requests.
 fn discard_responses(socket: &netlink_sys::Socket) -> io::Result<()> {
     loop {
-        let mut buffer = Vec::with_capacity(RECEIVE_BUFFER_BYTES);
-        match socket.recv(&mut buffer, libc::MSG_DONTWAIT) {
+        match receive_datagram(socket, RecvFlags::DONTWAIT) {
             Ok(_) => {}
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             // The buffer has overflowed. The kernel reports this only once.
             Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => {}
             Err(error) => return Err(error),

@@ -415,7 +415,7 @@ fn a_restart_of_the_daemon_disturbs_no_network() {
 
         world.open_node(1);
         world.open_node(2);
-        let held: Vec<_> = net.namespaces.drain(..).collect();
+        let held: Vec<_> = std::mem::take(&mut net.namespaces);
         for (node, copy) in held {
             let adopted = world.node(node).adopt_overlay(copy).unwrap();
             assert!(adopted.is_none_or(|number| number == NETWORK_NUMBER));

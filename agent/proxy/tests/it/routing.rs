@@ -86,7 +86,11 @@ async fn certificates_are_selected_by_sni_and_an_invalid_one_does_not_affect_oth
     for (name, root) in trusted {
         let mut roots = RootCertStore::empty();
         roots.add(root).unwrap();
-        let mut config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+        let mut config = ClientConfig::builder_with_provider(swarm_tls::provider())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_root_certificates(roots)
+            .with_no_client_auth();
         config.alpn_protocols = vec![b"h2".into()];
         let stream = TcpStream::connect(proxy.https).await.unwrap();
         let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
@@ -115,8 +119,11 @@ async fn a_host_without_a_certificate_completes_handshakes_only_during_its_chall
     for is_challenged in [false, true, false] {
         let challenged_hosts = is_challenged.then(|| "a.test".to_owned()).into_iter().collect();
         proxy.apply(Table { challenged_hosts, ..Table::default() }).await;
-        let config =
-            ClientConfig::builder().with_root_certificates(RootCertStore::empty()).with_no_client_auth();
+        let config = ClientConfig::builder_with_provider(swarm_tls::provider())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_root_certificates(RootCertStore::empty())
+            .with_no_client_auth();
         let stream = TcpStream::connect(proxy.https).await.unwrap();
         let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
         let error = connector.connect("a.test".try_into().unwrap(), stream).await.unwrap_err();

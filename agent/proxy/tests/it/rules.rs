@@ -252,7 +252,9 @@ async fn a_closed_connection_does_not_move_a_sticky_client() {
 async fn a_backend_with_a_self_signed_certificate_gets_its_route_host_as_sni() {
     let issued = rcgen::generate_simple_self_signed(["other".to_owned()]).unwrap();
     let key = issued.signing_key.serialize_der().try_into().unwrap();
-    let config = rustls::ServerConfig::builder()
+    let config = rustls::ServerConfig::builder_with_provider(swarm_tls::provider())
+        .with_safe_default_protocol_versions()
+        .unwrap()
         .with_no_client_auth()
         .with_single_cert(vec![issued.cert.der().clone()], key);
     let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config.unwrap()));

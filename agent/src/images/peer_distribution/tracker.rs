@@ -83,7 +83,7 @@ impl Tracker {
         if is_new_ticket {
             (self.ticket, self.hashes_received) = (response.ticket, 0);
         }
-        let hashes = response.hashes.chunks_exact(HASH_ENTRY_BYTES).filter_map(|bytes| {
+        let hashes = response.hashes.as_chunks::<HASH_ENTRY_BYTES>().0.iter().filter_map(|bytes| {
             let (chunk, hash) = bytes.split_first_chunk()?;
             Some((u32::from_be_bytes(*chunk), <[u8; 32]>::try_from(hash).ok()?.into()))
         });

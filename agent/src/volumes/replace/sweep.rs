@@ -73,8 +73,7 @@ impl VolumeStore {
                 entry.since + MISSING_SLOT_GRACE < now && entry.remaining(now - MISSING_SLOT_GRACE).is_zero()
             }
         };
-        let Some(claim) = Some(entry).filter(|_| is_due || is_excess).and_then(|it| self.trash().claim(it))
-        else {
+        let Some(claim) = (is_due || is_excess).then_some(entry).and_then(|it| self.trash().claim(it)) else {
             return Ok(());
         };
         let volume = claim.entry.record.volume.clone();

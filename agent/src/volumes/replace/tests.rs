@@ -130,7 +130,7 @@ impl Node {
             _ => Content::CopyOf(&incoming),
         };
         let mirror = Mirror { uploaded_at: u64::MAX, ..Default::default() };
-        let mirror = Some(&mirror).filter(|_| self.place == Place::Live && cause == TrashCause::Import);
+        let mirror = (self.place == Place::Live && cause == TrashCause::Import).then_some(&mirror);
         self.store().replace(
             &Replacement { mirror, ..Replacement::new("db", self.source.as_ref(), &self.rules, cause) },
             content,

@@ -268,7 +268,7 @@ mod tests {
         let task = TaskId::from_u128(1);
         let run = |state, count| TaskStatus {
             restarts: Some(ContainerRestarts { count, short_runs: count, ..ContainerRestarts::default() }),
-            run_duration: Some(Duration::from_millis(2)).filter(|_| state == TaskState::Starting),
+            run_duration: (state == TaskState::Starting).then_some(Duration::from_millis(2)),
             ..status(state, "")
         };
         let mut observations = TaskObservations::default();

@@ -1,8 +1,10 @@
 //! Evaluates job schedules: cron expressions in a time zone. Zone rules are bundled, not read from the host.
 
+mod lenient_syntax;
+
 use croner::Cron;
 use croner::parser::{CronParser, Seconds, Year};
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 use swarm_model::{Schedule, Timestamp};
 
@@ -11,8 +13,10 @@ pub(crate) fn next_run_after(schedule: &Schedule, after: Timestamp) -> Result<Ti
     let Schedule { cron, time_zone, overlap: _ } = schedule;
     let invalid = |why: String| format!("{cron:?} {why}; e.g. \"0 3 * * *\" runs daily at 03:00");
     let parser = CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed).build();
-    let times: Cron =
-        parser.parse(cron).map_err(|error| invalid(format!("is not a valid cron expression: {error}")))?;
+    let times: Cron = parser
+        .parse(cron)
+        .or_else(|error| parser.parse(&lenient_syntax::normalize(cron)).map_err(|_| error))
+        .map_err(|error| invalid(format!("is not a valid cron expression: {error}")))?;
     let after = to_zoned_time(after, find_zone(time_zone)?)
         .ok_or_else(|| invalid("cannot be evaluated: the date is out of range".to_owned()))?;
     let next = times
@@ -36,9 +40,9 @@ fn find_zone(name: &str) -> Result<TimeZone, String> {
     known.map_err(|_| format!("unknown time zone {name:?}: use an IANA name, e.g. Europe/Berlin or UTC"))
 }
 
-fn to_zoned_time(at: Timestamp, zone: TimeZone) -> Option<Zoned> {
+fn to_zoned_time(at: Timestamp, zone: TimeZone) -> Option<ZonedDateTime> {
     let micros = i64::try_from(at.as_micros()).ok()?;
-    Some(jiff::Timestamp::from_microsecond(micros).ok()?.to_zoned(zone))
+    Some(jiff::Timestamp::from_microsecond(micros).ok()?.to_zoned_datetime(zone))
 }
 
 #[cfg(test)]
@@ -62,10 +66,41 @@ mod tests {
         check("0 3 * * *", "Europe/Berlin", "2026-12-24T01:59:00Z", "2026-12-24 03:00 CET");
         check("@daily", "America/New_York", "2026-07-01T12:00:00Z", "2026-07-02 00:00 EDT");
         check("*/15 8-17 * * MON-FRI", "", "2026-12-25T17:50:00Z", "2026-12-28 08:00 UTC");
+        check("0 3 * * SUN-SUN", "", "2026-12-24T03:00:00Z", "2026-12-27 03:00 UTC");
+        check("0 3 L,LW * *", "", "2027-01-29T03:00:00Z", "2027-01-31 03:00 UTC");
         // Daylight saving time skips 02:30 that night, so the job runs right after the change.
         check("30 2 * * *", "Europe/Berlin", "2026-03-28T12:00:00Z", "2026-03-29 03:00 CEST");
         // That night has 02:30 twice, and the job runs only once.
         check("30 2 * * *", "Europe/Berlin", "2026-10-25T00:30:00Z", "2026-10-26 02:30 CET");
+    }
+
+    #[test]
+    fn irregular_schedules_that_releases_stored_still_run() {
+        for (cron, day) in [
+            ("0 3 1, * *", "2027-01-01"),
+            ("0 3 * * ,sat,,sun", "2026-12-26"),
+            ("0 3 * * jan", "2026-12-28"),
+            ("0 3 * mon *", "2027-01-01"),
+            ("0 3 * * */FRI", "2026-12-25"),
+            ("0 3 * * 1,L", "2026-12-28"),
+            ("0 3 * * +1,", "2026-12-28"),
+            ("0 3 2 * L", "2027-01-02"),
+            ("0 3 , * 2", "2026-12-29"),
+            ("0 3 * * 4#2L", "2026-12-31"),
+            ("0 3 * * 4LL", "2026-12-31"),
+            ("0 3 26W5 * *", "2026-12-25"),
+        ] {
+            check(cron, "", "2026-12-24T03:00:00Z", &format!("{day} 03:00 UTC"));
+        }
+    }
+
+    #[test]
+    fn a_schedule_without_any_day_does_not_run_daily() {
+        for cron in ["0 3 , * *", "0 3 * * L", "0 3 , * ,", "0 3 , * +1", "0 3 1 * +"] {
+            let schedule =
+                Schedule { cron: cron.to_owned(), time_zone: String::new(), overlap: OverlapPolicy::Skip };
+            assert!(next_run_after(&schedule, Timestamp::ZERO).is_err(), "{cron}");
+        }
     }
 
     #[test]

@@ -166,7 +166,7 @@ impl<'a> SlotTask<'a> {
     /// Returns when the node of this unfinished task went down.
     pub fn lost_since(&self) -> Option<Timestamp> {
         match self.node_condition {
-            NodeCondition::Down { since } => Some(since).filter(|_| self.outcome.is_none()),
+            NodeCondition::Down { since } => self.outcome.is_none().then_some(since),
             NodeCondition::Unplaced
             | NodeCondition::Usable
             | NodeCondition::Unknown

@@ -115,7 +115,7 @@ fn failover_notice(
 }
 
 pub(super) fn dns_problem(view: &LeaderView<'_>, now: Timestamp) -> Option<Problem> {
-    let settings = Some(view.store.proxy_settings()).filter(|_| !view.store.is_limited())?;
+    let settings = (!view.store.is_limited()).then_some(view.store.proxy_settings())?;
     let (cause, remedy) = if settings.is_dns_paused {
         let names = Vec::from_iter(settings.dns_names.iter().map(String::as_str)).join(",");
         let resume = Remedy::on_any_host(format!("swarmctl cluster update --dns-names '{names}'"));

@@ -56,7 +56,7 @@ impl Peers {
         if !["knotd", "knotc", "pebble"].into_iter().all(require_program) {
             return None;
         }
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        swarm_tls::install_provider();
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
         let ports = [(); 3].map(|()| reserve_port());
@@ -80,7 +80,10 @@ impl Peers {
             spawn(path, "pebble", &["-config=pebble.json", &format!("-dnsserver=127.0.0.1:{dns_port}")]),
         ];
         let key = PrivatePkcs8KeyDer::from(identity.signing_key.serialize_der());
-        let tls = rustls::ServerConfig::builder().with_no_client_auth();
+        let tls = rustls::ServerConfig::builder_with_provider(swarm_tls::provider())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_no_client_auth();
         let tls = tls.with_single_cert(vec![identity.cert.der().clone()], key.into()).unwrap();
         let front = Arc::<Mutex<FrontState>>::default();
         let directory_url = start_front(Arc::new(tls).into(), &root, acme_port, Arc::clone(&front)).await;

@@ -70,6 +70,7 @@ impl Upload for PendingFile<'_> {
 #[test]
 fn kept_backups_keep_their_layers_through_failures_and_other_layers_are_deleted() {
     let directory = tempfile::tempdir().unwrap();
+    #[expect(deprecated, reason = "backups use X25519 keys")]
     let keys = [(); 2].map(|()| [age::x25519::Identity::generate().to_public().to_string()]);
     let source = |number: u64, key: &[String]| {
         let (path, content) = (directory.path().join(number.to_string()), format!("plain {number}"));

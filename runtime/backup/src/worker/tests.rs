@@ -83,6 +83,7 @@ fn get(store: &dyn Store, backup: Option<&str>, identity: &str) -> Result<Vec<u8
     Ok(archive)
 }
 
+#[expect(deprecated, reason = "backups use X25519 keys")]
 fn key_pair() -> (String, String) {
     let key = age::x25519::Identity::generate();
     (key.to_public().to_string(), format!("# a comment\n{}\n", key.to_string().expose_secret()))

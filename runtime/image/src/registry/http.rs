@@ -157,8 +157,7 @@ impl HttpClient {
     }
 
     fn builder(&self) -> reqwest::ClientBuilder {
-        // Ignore the error if a rustls crypto provider is already installed, because any provider works.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        swarm_tls::install_provider();
         Client::builder()
             .user_agent(USER_AGENT)
             .connect_timeout(self.timeouts.connect)

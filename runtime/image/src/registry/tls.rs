@@ -12,14 +12,14 @@ use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, Signa
 pub fn certificate_verifier(certificates: &str) -> Result<Arc<dyn ServerCertVerifier>, Error> {
     let extra_roots: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(certificates.as_bytes()).collect();
     let extra_roots = extra_roots.map_err(|error| Error::General(error.to_string()))?;
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = swarm_tls::provider();
     let platform = rustls_platform_verifier::Verifier::new_with_extra_roots(extra_roots.clone(), provider)?;
     Ok(Arc::new(Verifier { platform, extra_roots }))
 }
 
 /// Returns a TLS configuration that trusts the PEM `certificates` in addition to the system's.
 pub(super) fn config(certificates: &str) -> Result<ClientConfig, Error> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = swarm_tls::provider();
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
     Ok(builder
         .dangerous()
@@ -94,11 +94,9 @@ mod tests {
             params.self_signed(&KeyPair::generate().unwrap()).unwrap().der().clone()
         };
         let (configured, expired, other) = (make(3000), make(2000), make(3000));
-        let (extra_roots, provider) =
-            (vec![configured.clone(), expired.clone()], rustls::crypto::ring::default_provider());
+        let (extra_roots, provider) = (vec![configured.clone(), expired.clone()], swarm_tls::provider());
         let platform =
-            rustls_platform_verifier::Verifier::new_with_extra_roots(extra_roots.clone(), provider.into())
-                .unwrap();
+            rustls_platform_verifier::Verifier::new_with_extra_roots(extra_roots.clone(), provider).unwrap();
         let verifier = Verifier { platform, extra_roots };
         let is_taken = |(certificate, name): (&CertificateDer<'_>, &str)| {
             verifier

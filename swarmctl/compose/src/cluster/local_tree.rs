@@ -93,7 +93,7 @@ impl LocalTree {
                 let has_global_service = has_global_service
                     || tree.0.get(&outer.source).is_some_and(|outer| outer.has_global_service);
                 entry.is_stored_separately = exists || has_global_service || has_files && !receives_edits();
-                entry.enclosing_volume = Some(outer).filter(|_| !entry.is_stored_separately);
+                entry.enclosing_volume = (!entry.is_stored_separately).then_some(outer);
             }
             tree.0.insert(source, entry);
         }

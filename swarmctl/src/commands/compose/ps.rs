@@ -108,8 +108,9 @@ fn row(stack: &str, container: &Container<'_>, summary: &Value, no_trunc: bool) 
         false => text,
     };
     let created = summary["Created"].as_i64().unwrap_or(0);
-    let created_at =
-        jiff::Timestamp::from_second(created).unwrap_or_default().to_zoned(jiff::tz::TimeZone::system());
+    let created_at = jiff::Timestamp::from_second(created)
+        .unwrap_or_default()
+        .to_zoned_datetime(jiff::tz::TimeZone::system());
     let publishers: Vec<Value> = items("Ports").map(publisher).collect();
     let mounts =
         items("Mounts").map(|it| shorten(text(it.get("Name").unwrap_or(&it["Source"])), MAX_MOUNT_CHARS));

@@ -165,8 +165,8 @@ impl Page {
 pub fn format_time(micros: u64) -> String {
     let time = i64::try_from(micros).ok().and_then(|it| jiff::Timestamp::from_microsecond(it).ok());
     let Some(time) = time.filter(|_| micros > 0) else { return "?".to_owned() };
-    let time = time.to_zoned(jiff::tz::TimeZone::system());
-    let today = jiff::Zoned::now();
+    let time = time.to_zoned_datetime(jiff::tz::TimeZone::system());
+    let today = jiff::ZonedDateTime::now();
     let hours = today.duration_since(&time).as_hours().abs();
     let form = match hours {
         _ if time.date() == today.date() => "%H:%M",

@@ -84,8 +84,7 @@ fn is_allowed(first: &Url, url: &Url) -> bool {
 }
 
 fn build_client(directory: &Url) -> Result<Client> {
-    // Installing the TLS crypto provider fails only if one is already installed, which is harmless.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    swarm_tls::install_provider();
     let builder = || {
         let first = directory.clone();
         let follow = move |attempt: Attempt<'_>| match attempt.previous().len() {

@@ -143,7 +143,7 @@ fn parse_elf(elf: &[u8]) -> Option<Requirements> {
 
 /// Returns the highest glibc version in the ELF section that lists the required symbol versions.
 fn needed_glibc(elf: &[u8]) -> Option<GlibcVersion> {
-    let sections = elf.get(field(elf, 40, 8)?..)?.chunks_exact(64).take(field(elf, 60, 2)?);
+    let sections = elf.get(field(elf, 40, 8)?..)?.as_chunks::<64>().0.iter().take(field(elf, 60, 2)?);
     let content = |section: &[u8]| elf.get(field(section, 24, 8)?..)?.get(..field(section, 32, 8)?);
     let section = sections.clone().find(|section| field(section, 4, 4) == Some(SHT_GNU_VERNEED))?;
     let strings = content(sections.clone().nth(field(section, 40, 4)?)?)?;

@@ -47,7 +47,8 @@ fn decrypt(path: &Path, keys: &str) -> Result<impl Read + Send + use<>> {
             .hint("add --identity FILE, with the key from age-keygen"));
     }
 
-    let keys: Vec<age::x25519::Identity> = keys.lines().filter_map(|line| line.trim().parse().ok()).collect();
+    let keys: Vec<age::x25519::Identity> =
+        keys.lines().filter_map(|line| line.trim().to_ascii_uppercase().parse().ok()).collect();
     age::Decryptor::new_buffered(file)
         .and_then(|it| it.decrypt(keys.iter().map(|key| key as &dyn age::Identity)))
         .map_err(|error| Failure::failed(format!("cannot decrypt {shown}")).cause(error.to_string()))

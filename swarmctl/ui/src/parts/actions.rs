@@ -1,7 +1,7 @@
 //! Renders the controls that change a service or a stack, and the log search form. Each form leads to a confirmation
 //! page or to search results, and changes nothing itself.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use swarm_proto::v1;
 use swarm_proto::v1::stack::revision::Outcome;
 
@@ -15,7 +15,7 @@ use crate::view::{Action, LogScope};
 const SEARCH_PERIODS: [(&str, &str); 4] =
     [("", "All history"), ("1h", "Last hour"), ("24h", "Last 24 hours"), ("168h", "Last 7 days")];
 
-pub fn service_actions(ctx: &RenderContext<'_>, service: Option<&v1::ServiceSummary>) -> Markup {
+pub fn service_actions(ctx: &RenderContext<'_>, service: Option<&v1::ServiceSummary>) -> Html {
     let service = service.filter(|_| ctx.access_level == AccessLevel::RunCommands);
     html! {
         section #actions hidden[service.is_none()] {
@@ -34,7 +34,7 @@ pub fn service_actions(ctx: &RenderContext<'_>, service: Option<&v1::ServiceSumm
 }
 
 /// Renders the actions that would change the stack. The managers send a scoped operator only the stacks of the scope.
-pub fn stack_actions(ctx: &RenderContext<'_>, application: &Application<'_>) -> Markup {
+pub fn stack_actions(ctx: &RenderContext<'_>, application: &Application<'_>) -> Html {
     let stopped = application.stopped_services();
     let url = |action: Action| action.url(application.name);
     html! {
@@ -63,7 +63,7 @@ pub fn service_revisions(
     ctx: &RenderContext<'_>,
     name: &str,
     revisions: &Fetched<Vec<v1::ServiceRevision>>,
-) -> Markup {
+) -> Html {
     html! {
         section #revisions {
             h2 { "Revisions" }
@@ -85,7 +85,7 @@ pub fn service_revisions(
     }
 }
 
-pub fn rollback_link(ctx: &RenderContext<'_>, action: Action, name: &str, revision: u64) -> Markup {
+pub fn rollback_link(ctx: &RenderContext<'_>, action: Action, name: &str, revision: u64) -> Html {
     html! {
         @if ctx.access_level == AccessLevel::RunCommands {
             " " a.action href={ (action.url(name)) "?to=" (revision) } { "Roll back" span.sr { " to revision " (revision) } "…" }
@@ -94,7 +94,7 @@ pub fn rollback_link(ctx: &RenderContext<'_>, action: Action, name: &str, revisi
 }
 
 /// Renders the log search form, filled in with the current search, if any.
-pub fn log_search_form(ctx: &RenderContext<'_>, scope: LogScope, name: &str) -> Markup {
+pub fn log_search_form(ctx: &RenderContext<'_>, scope: LogScope, name: &str) -> Html {
     let since = ctx.view.field("since");
     html! {
         form.fields #log-search role="search" action=(scope.url(name)) {

@@ -1,6 +1,6 @@
 //! Renders the facts of applications: as a table of all of them, or as the summary on a stack's page.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use swarm_proto::v1::ObjectKind;
 use swarm_proto::v1::stack::State;
 
@@ -20,7 +20,7 @@ pub fn application_list(
     ctx: &RenderContext<'_>,
     live: &mut LiveElements,
     details: &ApplicationDetails,
-) -> Markup {
+) -> Html {
     let mut all = Application::all(ctx.overview, details.stacks.items());
     let omitted = all.len().saturating_sub(MAX_LISTED_APPLICATIONS);
     if omitted > 0 {
@@ -55,7 +55,7 @@ pub fn application_facts(
     ctx: &RenderContext<'_>,
     application: &Application<'_>,
     details: &ApplicationDetails,
-) -> Markup {
+) -> Html {
     html! {
         dl.summary #summary {
             @for (title, value) in FACTS.iter().zip(facts(ctx, application, details, MAX_ADDRESSES_ON_PAGE)) {
@@ -88,7 +88,7 @@ fn facts(
     application: &Application<'_>,
     details: &ApplicationDetails,
     max_addresses: usize,
-) -> [Markup; FACTS.len()] {
+) -> [Html; FACTS.len()] {
     let volumes = details.volumes.items().iter();
     let volumes: Vec<_> =
         volumes.filter(|it| it.services.iter().any(|name| application.has_service(name))).collect();
@@ -101,7 +101,7 @@ fn facts(
     ]
 }
 
-fn health(ctx: &RenderContext<'_>, application: &Application<'_>) -> Markup {
+fn health(ctx: &RenderContext<'_>, application: &Application<'_>) -> Html {
     let (mark, label) = health_label(application.health(ctx.overview));
     let running: usize = application.services.iter().map(|it| it.running as usize).sum();
     html! {
@@ -110,7 +110,7 @@ fn health(ctx: &RenderContext<'_>, application: &Application<'_>) -> Markup {
     }
 }
 
-fn addresses(application: &Application<'_>, details: &ApplicationDetails, limit: usize) -> Markup {
+fn addresses(application: &Application<'_>, details: &ApplicationDetails, limit: usize) -> Html {
     let names = || application.services.iter().map(|it| it.name.as_str());
     let routes = names().flat_map(|name| details.route_urls(name));
     let all: Vec<String> = routes.chain(names().flat_map(|name| details.port_addresses(name))).collect();
@@ -126,7 +126,7 @@ fn addresses(application: &Application<'_>, details: &ApplicationDetails, limit:
 }
 
 /// Renders the image version of the service closest to users: one with a route, a port or the most dependencies.
-fn version(application: &Application<'_>, details: &ApplicationDetails) -> Markup {
+fn version(application: &Application<'_>, details: &ApplicationDetails) -> Html {
     let front = application.services.iter().rev().max_by_key(|it| {
         let spec = details.service(&it.name).and_then(|service| service.spec.as_ref());
         (
@@ -147,7 +147,7 @@ fn last_deployment(
     ctx: &RenderContext<'_>,
     application: &Application<'_>,
     details: &ApplicationDetails,
-) -> Markup {
+) -> Html {
     let (at, revision) = match (application.stack, details.service(application.name)) {
         (Some(stack), _) => (
             stack.revisions.last().map(|it| it.at).or_else(|| details.deployed_at(&stack.name)),

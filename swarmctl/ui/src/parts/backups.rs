@@ -1,6 +1,6 @@
 //! Renders the state of the scheduled backups of a volume, or of all volumes of an application.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use swarm_proto::v1;
 use swarm_proto::v1::ObjectKind;
 
@@ -8,7 +8,7 @@ use super::{RenderContext, StatusMark, marked};
 use crate::text::format_interval;
 use crate::view::object_url;
 
-pub fn backup_status(ctx: &RenderContext<'_>, schedule: Option<&v1::BackupSchedule>) -> Markup {
+pub fn backup_status(ctx: &RenderContext<'_>, schedule: Option<&v1::BackupSchedule>) -> Html {
     let Some(schedule) = schedule else { return html! { span.soft { "not scheduled" } } };
     let last = match schedule.made_at {
         0 => "no backup yet".to_owned(),
@@ -21,7 +21,7 @@ pub fn backup_status(ctx: &RenderContext<'_>, schedule: Option<&v1::BackupSchedu
 }
 
 /// Renders the worst of the volumes' backups, so that a recent backup never hides a failed, old or missing one.
-pub fn worst_backup(ctx: &RenderContext<'_>, volumes: &[&v1::Volume]) -> Markup {
+pub fn worst_backup(ctx: &RenderContext<'_>, volumes: &[&v1::Volume]) -> Html {
     let Some(first) = volumes.first() else { return html! { span.soft { "no volumes" } } };
     let scheduled: Vec<_> = volumes.iter().filter_map(|it| Some((&it.name, it.backups.as_ref()?))).collect();
     let worst =

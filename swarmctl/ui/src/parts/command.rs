@@ -1,13 +1,13 @@
 //! Renders a command line with Copy and Run buttons. Run executes exactly the displayed text.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use swarm_model::shell_quote;
 
 use super::{AccessLevel, RenderContext};
 use crate::text::is_printable;
 
 /// Renders a command with a Copy button and, if it can run here, a Run button. `prefix` is e.g. "or" or "on ams-09".
-pub fn runnable_command(ctx: &RenderContext<'_>, prefix: &str, line: &str) -> Markup {
+pub fn runnable_command(ctx: &RenderContext<'_>, prefix: &str, line: &str) -> Html {
     let can_run = ctx.access_level == AccessLevel::RunCommands
         && line.starts_with("swarmctl ")
         && !line.contains(" && ")
@@ -16,7 +16,7 @@ pub fn runnable_command(ctx: &RenderContext<'_>, prefix: &str, line: &str) -> Ma
 }
 
 /// Renders a command with only a Copy button, for commands that need a terminal, a file or another host.
-pub fn copyable_command(prefix: &str, line: &str) -> Markup {
+pub fn copyable_command(prefix: &str, line: &str) -> Html {
     command_form(prefix, line, None)
 }
 
@@ -33,7 +33,7 @@ pub fn command_line(command: &str, options: &[(&str, String)], name: &str) -> St
     words.join(" ")
 }
 
-fn command_form(before: &str, line: &str, run: Option<&str>) -> Markup {
+fn command_form(before: &str, line: &str, run: Option<&str>) -> Html {
     html! {
         form.cmd method="post" action="/run" {
             @if !before.is_empty() { small { (before) } }
@@ -45,7 +45,7 @@ fn command_form(before: &str, line: &str, run: Option<&str>) -> Markup {
 }
 
 /// Groups each option with its value, so that line wrapping does not separate them.
-fn group_options(line: &str) -> Markup {
+fn group_options(line: &str) -> Html {
     let words: Vec<&str> = line.split(' ').collect();
     let mut groups: Vec<String> = Vec::new();
     let mut at = 0;
@@ -82,9 +82,9 @@ mod tests {
     #[test]
     fn grouping_options_preserves_the_text() {
         assert_eq!(
-            group_options("swarmctl service update --limit-memory 3G -d web").0,
+            group_options("swarmctl service update --limit-memory 3G -d web").into_string(),
             "swarmctl service update <span>--limit-memory 3G</span> -d web"
         );
-        assert_eq!(group_options("a  '<b>'").0, "a  '&lt;b&gt;'");
+        assert_eq!(group_options("a  '<b>'").into_string(), "a  '&lt;b&gt;'");
     }
 }

@@ -3,7 +3,7 @@
 //! A password can be in any free text, so only names, paths and numbers are shown. A field that is not listed here,
 //! including a new one, never reaches the page. The contents of secrets and configs are not even fetched.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use swarm_model::{PortRange, PortSpec, Route};
 use swarm_proto::v1;
 use swarm_proto::v1::mount::Kind;
@@ -19,7 +19,7 @@ const TOOL_LABEL_PREFIXES: [&str; 2] = ["com.docker.", "swarm."];
 const MAX_LINES: usize = 1_000;
 const MAX_LINE_CHARS: usize = 200;
 
-pub fn stack_definition(application: &Application<'_>, details: &ApplicationDetails) -> Markup {
+pub fn stack_definition(application: &Application<'_>, details: &ApplicationDetails) -> Html {
     let mut text = Definition { stack: application.name, lines: Vec::new() };
     let mut services = application.services.iter().filter_map(|it| details.service(&it.name));
     while text.lines.len() <= MAX_LINES

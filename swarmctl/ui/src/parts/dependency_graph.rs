@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use swarm_proto::v1::ServiceSummary;
 
 use super::{RenderContext, StatusMark, compact_slots, replica_summary, short_name};
@@ -28,7 +28,7 @@ impl Cell {
 }
 
 /// Renders the dependency graph. Returns `None` if the stack has too many services.
-pub fn render_graph(ctx: &RenderContext<'_>, services: &[&ServiceSummary]) -> Option<Markup> {
+pub fn render_graph(ctx: &RenderContext<'_>, services: &[&ServiceSummary]) -> Option<Html> {
     if services.len() > MAX_GRAPH_SERVICES {
         return None;
     }
@@ -100,7 +100,7 @@ fn render_edges(
     below: &[Cell],
     needs: &[BTreeSet<usize>],
     services: &[&ServiceSummary],
-) -> Markup {
+) -> Html {
     let x = |row: &[Cell], at: usize| (at as f64 + 0.5) / row.len() as f64 * 100.0;
     html! {
         svg viewBox="0 0 100 10" preserveAspectRatio="none" aria-hidden="true" {
@@ -116,7 +116,7 @@ fn render_edges(
     }
 }
 
-fn render_cell(ctx: &RenderContext<'_>, services: &[&ServiceSummary], cell: Cell) -> Markup {
+fn render_cell(ctx: &RenderContext<'_>, services: &[&ServiceSummary], cell: Cell) -> Html {
     let service = services[cell.service()];
     if let Cell::PassThrough(_) = cell {
         return html! { i.pass aria-hidden="true" {} };

@@ -1,6 +1,6 @@
 //! Renders cluster events as lists of changes, each with its time and author.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use swarm_model::Verb;
 use swarm_proto::v1::{ObjectKind, TaskState};
 use swarm_proto::{legacy, v1};
@@ -16,7 +16,7 @@ pub fn latest_changes(
     ctx: &RenderContext<'_>,
     live: &mut LiveElements,
     is_relevant: impl Fn(&v1::Event) -> bool,
-) -> Markup {
+) -> Html {
     let relevant = ctx.events.iter().filter(|it| is_noteworthy(it) && is_relevant(it));
     let events: Vec<&v1::Event> = relevant.take(MAX_LATEST_CHANGES).collect();
     live.register(html! {
@@ -36,7 +36,7 @@ fn display_name(event: &v1::Event) -> &str {
 }
 
 /// Renders the history of one object, newest first. Consecutive task failures are collapsed into one line.
-pub fn render_history(ctx: &RenderContext<'_>, live: &mut LiveElements, events: &[v1::Event]) -> Markup {
+pub fn render_history(ctx: &RenderContext<'_>, live: &mut LiveElements, events: &[v1::Event]) -> Html {
     let mut shown: Vec<(&v1::Event, usize)> = Vec::new();
     let is_failure = |it: &v1::Event| it.kind() == ObjectKind::Task && it.state() > TaskState::Shutdown;
     for event in
@@ -63,7 +63,7 @@ pub fn render_history(ctx: &RenderContext<'_>, live: &mut LiveElements, events: 
     })
 }
 
-fn render_event(ctx: &RenderContext<'_>, event: &v1::Event, text: &Markup) -> Markup {
+fn render_event(ctx: &RenderContext<'_>, event: &v1::Event, text: &Html) -> Html {
     let actor = if event.actor.is_empty() { "system" } else { &event.actor };
     html! { li { time { (ctx.clock.format_time(event.time)) } span title=(actor) { (actor) } span { (text) } } }
 }

@@ -1,6 +1,6 @@
 //! Renders tables of objects, and the states of a query: loading, empty, forbidden and failed.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use swarm_proto::v1::ObjectKind;
 
 use super::{StatusMark, object_link};
@@ -12,7 +12,7 @@ const MAX_ROWS: usize = 500;
 const MAX_LINKED_SERVICES: usize = 8;
 
 /// Renders why a list of `noun` is missing or outdated, or else `if_empty` if the list has no items.
-pub fn query_status<T>(fetched: &Fetched<Vec<T>>, noun: &str, if_empty: &Markup) -> Markup {
+pub fn query_status<T>(fetched: &Fetched<Vec<T>>, noun: &str, if_empty: &Html) -> Html {
     html! {
         div role="status" {
             @match &fetched.error {
@@ -34,7 +34,7 @@ pub fn query_status<T>(fetched: &Fetched<Vec<T>>, noun: &str, if_empty: &Markup)
 }
 
 /// Renders a table of the first items, or nothing without items. `cells` renders the cells of one row.
-pub fn object_table<T>(columns: &[&str], items: &[&T], cells: impl Fn(&T) -> Markup) -> Markup {
+pub fn object_table<T>(columns: &[&str], items: &[&T], cells: impl Fn(&T) -> Html) -> Html {
     html! {
         @if !items.is_empty() {
             div.list {
@@ -49,12 +49,12 @@ pub fn object_table<T>(columns: &[&str], items: &[&T], cells: impl Fn(&T) -> Mar
 }
 
 /// Renders untrusted text after a status mark.
-pub fn marked(mark: StatusMark, text: &str) -> Markup {
+pub fn marked(mark: StatusMark, text: &str) -> Html {
     html! { i class=(mark.class()) {} " " (sanitize(text)) }
 }
 
 /// Renders links to the services that use an object.
-pub fn service_links(names: &[String]) -> Markup {
+pub fn service_links(names: &[String]) -> Html {
     html! {
         @if names.is_empty() { span.soft { "no service" } }
         @for (at, name) in names.iter().take(MAX_LINKED_SERVICES).enumerate() {

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use swarm_proto::node_usage::usage_text;
 use swarm_proto::v1::{NodeSummary, ObjectKind, Resources, ServiceSummary};
 
@@ -86,7 +86,7 @@ struct Segment {
 pub type ServicesByName<'a> = HashMap<&'a str, &'a ServiceSummary>;
 
 /// Renders the bar and its legend, which also names the applications that are too small to see.
-pub fn node_bar(ctx: &RenderContext<'_>, node: &NodeSummary, services: &ServicesByName<'_>) -> Markup {
+pub fn node_bar(ctx: &RenderContext<'_>, node: &NodeSummary, services: &ServicesByName<'_>) -> Html {
     let by = ctx.view.resource;
     let mut segments = segments(ctx, node, services);
     let omitted = segments.len().saturating_sub(MAX_SEGMENTS);

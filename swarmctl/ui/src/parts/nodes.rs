@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use swarm_proto::v1;
 use swarm_proto::v1::{ManagerStatus, NodeAvailability, NodeState, NodeSummary, ObjectKind};
 
@@ -28,7 +28,7 @@ fn resource_names(by: ResourceKind) -> (&'static str, &'static str) {
 }
 
 /// Renders the sums over all nodes that are up.
-pub fn usage_summary(ctx: &RenderContext<'_>) -> Markup {
+pub fn usage_summary(ctx: &RenderContext<'_>) -> Html {
     let by = ctx.view.resource;
     let ready = || ctx.overview.nodes.iter().filter(|node| !is_down(node));
     let used = Load::sum(ready().filter_map(|node| Load::used(node, by)));
@@ -46,7 +46,7 @@ pub fn usage_summary(ctx: &RenderContext<'_>) -> Markup {
     }
 }
 
-pub fn node_rows<'a>(ctx: &RenderContext<'_>, nodes: impl IntoIterator<Item = &'a NodeSummary>) -> Markup {
+pub fn node_rows<'a>(ctx: &RenderContext<'_>, nodes: impl IntoIterator<Item = &'a NodeSummary>) -> Html {
     let nodes: Vec<&NodeSummary> = nodes.into_iter().collect();
     let services = ctx.overview.services.iter().map(|it| (it.name.as_str(), it)).collect();
     html! {
@@ -60,7 +60,7 @@ fn disk_text(node: &NodeSummary) -> Option<String> {
 }
 
 /// Renders what fills each file system of a node.
-fn render_disks(node: &NodeSummary) -> Markup {
+fn render_disks(node: &NodeSummary) -> Html {
     html! {
         @for disk in node.usage.iter().flat_map(|usage| &usage.disks) {
             p.soft {
@@ -71,7 +71,7 @@ fn render_disks(node: &NodeSummary) -> Markup {
     }
 }
 
-fn render_node_row(ctx: &RenderContext<'_>, node: &NodeSummary, services: &ServicesByName<'_>) -> Markup {
+fn render_node_row(ctx: &RenderContext<'_>, node: &NodeSummary, services: &ServicesByName<'_>) -> Html {
     let by = ctx.view.resource;
     let role = match node.manager() {
         ManagerStatus::Unspecified => "",
@@ -105,7 +105,7 @@ fn state_label(node: &NodeSummary) -> &'static str {
 }
 
 /// Renders a cell per node. Nodes are grouped by host name prefix, so each node keeps its position.
-pub fn node_grid(ctx: &RenderContext<'_>) -> Markup {
+pub fn node_grid(ctx: &RenderContext<'_>) -> Html {
     let nodes = &ctx.overview.nodes;
     let is_large = nodes.len() > MAX_GRID_CELLS;
     let mut groups: BTreeMap<&str, Vec<&NodeSummary>> = BTreeMap::new();
@@ -137,12 +137,7 @@ pub fn node_grid(ctx: &RenderContext<'_>) -> Markup {
     }
 }
 
-fn render_node_cell(
-    ctx: &RenderContext<'_>,
-    node: &NodeSummary,
-    load: Option<Load>,
-    is_stop: bool,
-) -> Markup {
+fn render_node_cell(ctx: &RenderContext<'_>, node: &NodeSummary, load: Option<Load>, is_stop: bool) -> Html {
     let filled = load.map_or(0.0, Load::percent);
     let class = if is_down(node) { Some("down") } else { is_drained(node).then_some("drain") };
     let here = (node.of_service > 0).then(|| node.of_service.to_string());

@@ -1,6 +1,6 @@
 //! Draws a line plot with labelled axes that fit its data. A period without data is a gap in the line.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 const SECOND_MICROS: u64 = 1_000_000;
 /// The time axis reaches from the oldest point to now, within these limits.
@@ -133,7 +133,7 @@ impl Axis {
     }
 }
 
-pub fn line_plot(name: &str, summary: &str, unit: Unit, sampling: Sampling, lines: &[Line]) -> Markup {
+pub fn line_plot(name: &str, summary: &str, unit: Unit, sampling: Sampling, lines: &[Line]) -> Html {
     let ages = lines.iter().flat_map(|line| &line.points).filter_map(|(at, _)| sampling.age(*at));
     let x = Axis::for_ages(ages.max().unwrap_or(0));
     let values = lines.iter().flat_map(|line| drawn_points(line, sampling)).map(|(_, value)| value);
@@ -256,7 +256,8 @@ mod tests {
             ("invalid", vec![(5940, f32::NAN), (5970, f32::INFINITY), (6000, -1.0)], "M360 100h0"),
         ] {
             let points = points.into_iter().map(|(at, value)| (at * SECOND_MICROS, Some(value))).collect();
-            let plot = line_plot("CPU", "", Unit::Cpus, sampling, &[Line { points, ..Line::default() }]).0;
+            let plot = line_plot("CPU", "", Unit::Cpus, sampling, &[Line { points, ..Line::default() }])
+                .into_string();
             assert!(plot.contains(&format!(r#" d="{expected}""#)), "{case}: {plot}");
             assert!(plot.contains(r#"top:100%">0 CPU<"#) && plot.contains(r#"left:100%">now<"#), "{plot}");
         }

@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use swarm_proto::v1::ObjectKind;
 use swarm_proto::{legacy, v1};
 
@@ -59,7 +59,7 @@ pub fn problem_list(
     live: &mut LiveElements,
     seen: &SeenProblems,
     about: impl Fn(&v1::Problem) -> bool,
-) -> Markup {
+) -> Html {
     let all: Vec<&v1::Problem> = seen.problems.iter().filter(|problem| about(problem)).collect();
     let more = all.len().saturating_sub(ctx.view.max_problems);
     live.register(html! {
@@ -70,7 +70,7 @@ pub fn problem_list(
     })
 }
 
-pub fn notice_list(ctx: &RenderContext<'_>, live: &mut LiveElements) -> Markup {
+pub fn notice_list(ctx: &RenderContext<'_>, live: &mut LiveElements) -> Html {
     live.register(html! {
         section #advice hidden[ctx.overview.notices.is_empty()] {
             h2 { a href="/capacity" { "Notices" } }
@@ -84,7 +84,7 @@ pub fn notice_list(ctx: &RenderContext<'_>, live: &mut LiveElements) -> Markup {
     })
 }
 
-fn render_problem(ctx: &RenderContext<'_>, problem: &v1::Problem, log_lines: &[String]) -> Markup {
+fn render_problem(ctx: &RenderContext<'_>, problem: &v1::Problem, log_lines: &[String]) -> Html {
     let is_solved = !ctx.overview.problems.iter().any(|now| now.id == problem.id);
     let mark = if is_solved { StatusMark::Healthy } else { StatusMark::from_problems([problem]) };
     let about = problem.subject.clone().unwrap_or_default();
@@ -111,7 +111,7 @@ fn render_problem(ctx: &RenderContext<'_>, problem: &v1::Problem, log_lines: &[S
 }
 
 /// Renders the last log lines of a failed task, if there are any.
-pub fn failure_log(lines: &[String]) -> Markup {
+pub fn failure_log(lines: &[String]) -> Html {
     html! {
         @if !lines.is_empty() {
             figure.failure-log {
@@ -122,7 +122,7 @@ pub fn failure_log(lines: &[String]) -> Markup {
     }
 }
 
-fn render_affected(others: &[v1::Subject]) -> Markup {
+fn render_affected(others: &[v1::Subject]) -> Html {
     const MAX_SHOWN: usize = 5;
     html! {
         @for (at, other) in others.iter().take(MAX_SHOWN).enumerate() { @if at > 0 { ", " } (subject_link(other)) }
@@ -130,7 +130,7 @@ fn render_affected(others: &[v1::Subject]) -> Markup {
     }
 }
 
-fn render_remedy(ctx: &RenderContext<'_>, at: usize, remedy: &v1::Remedy) -> Markup {
+fn render_remedy(ctx: &RenderContext<'_>, at: usize, remedy: &v1::Remedy) -> Html {
     let or = if at > 0 { "or" } else { "" };
     html! {
         @if remedy.host.is_empty() { (runnable_command(ctx, or, &remedy.command)) }
@@ -143,7 +143,7 @@ pub fn operations_in_progress(
     ctx: &RenderContext<'_>,
     live: &mut LiveElements,
     about: impl Fn(&v1::UnderWay) -> bool,
-) -> Markup {
+) -> Html {
     let all: Vec<&v1::UnderWay> = ctx.overview.under_way.iter().filter(|it| about(it)).collect();
     live.register(html! {
         section #going hidden[all.is_empty()] {
@@ -154,7 +154,7 @@ pub fn operations_in_progress(
     })
 }
 
-fn render_operation(ctx: &RenderContext<'_>, it: &v1::UnderWay) -> Markup {
+fn render_operation(ctx: &RenderContext<'_>, it: &v1::UnderWay) -> Html {
     let about = it.subject.clone().unwrap_or_default();
     let service = ctx
         .overview

@@ -1,6 +1,6 @@
 //! Renders one cell per replica. For more than forty replicas, managers send only counts, which are drawn as one bar.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use swarm_proto::v1::ServiceSummary;
 use swarm_proto::v1::service_summary::State;
 
@@ -17,14 +17,14 @@ fn css_class(state: State) -> &'static str {
     }
 }
 
-pub fn compact_slots(service: &ServiceSummary) -> Markup {
+pub fn compact_slots(service: &ServiceSummary) -> Html {
     html! {
         @if service.slots.is_empty() && service.desired > 0 { (slot_bar(service)) }
         @else { span.slots aria-hidden="true" { @for slot in &service.slots { i class=(css_class(slot.state())) {} } } }
     }
 }
 
-pub fn numbered_slots(service: &ServiceSummary) -> Markup {
+pub fn numbered_slots(service: &ServiceSummary) -> Html {
     html! {
         @if service.slots.is_empty() && service.desired > 0 { p { (slot_bar(service)) } }
         @else {
@@ -35,7 +35,7 @@ pub fn numbered_slots(service: &ServiceSummary) -> Markup {
     }
 }
 
-fn slot_bar(service: &ServiceSummary) -> Markup {
+fn slot_bar(service: &ServiceSummary) -> Html {
     let share = f64::from(service.running) / f64::from(service.desired.max(1)) * 100.0;
     let class = if service.has_problem { "level bad" } else { "level" };
     html! { span class=(class) aria-hidden="true" style=(format!("--w:{share:.1}")) { (format_count(service.desired as usize)) } }
@@ -64,12 +64,13 @@ mod tests {
         let slots = vec![Slot { number: 1, state: State::Bad as i32 }, Slot { number: 2, ..Slot::default() }];
         let few = ServiceSummary { running: 1, desired: 2, slots, ..Default::default() };
         assert_eq!(
-            compact_slots(&few).0,
+            compact_slots(&few).into_string(),
             r#"<span class="slots" aria-hidden="true"><i class="bad"></i><i class=""></i></span>"#
         );
         let many = ServiceSummary { running: 750, desired: 1000, ..Default::default() };
         assert!(
-            compact_slots(&many).0.contains("--w:75.0") && replica_summary(&many) == "750 of 1,000 running"
+            compact_slots(&many).into_string().contains("--w:75.0")
+                && replica_summary(&many) == "750 of 1,000 running"
         );
     }
 }

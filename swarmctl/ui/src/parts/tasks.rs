@@ -1,6 +1,6 @@
 //! Renders the task table of a service or node, with links to each task's logs and its shell.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use swarm_proto::v1;
 use swarm_proto::v1::{DesiredState, HealthState, ObjectKind, TaskState};
 
@@ -8,7 +8,7 @@ use super::{AccessLevel, RenderContext, object_link, short_name};
 use crate::text::sanitize;
 use crate::view::{object_url, url_encode};
 
-pub fn task_table(ctx: &RenderContext<'_>, stack: &str, tasks: &[v1::Task]) -> Markup {
+pub fn task_table(ctx: &RenderContext<'_>, stack: &str, tasks: &[v1::Task]) -> Html {
     html! {
         table {
             thead { tr {
@@ -20,7 +20,7 @@ pub fn task_table(ctx: &RenderContext<'_>, stack: &str, tasks: &[v1::Task]) -> M
     }
 }
 
-fn render_task_row(look: &RenderContext<'_>, stack: &str, task: &v1::Task) -> Markup {
+fn render_task_row(look: &RenderContext<'_>, stack: &str, task: &v1::Task) -> Html {
     let name = task.name();
     let status = task.status.clone().unwrap_or_default();
     let is_running = status.state() == TaskState::Running;

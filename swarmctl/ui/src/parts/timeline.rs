@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use swarm_model::Verb;
 use swarm_proto::v1::{ObjectKind, TaskState};
 use swarm_proto::{legacy, v1};
@@ -22,7 +22,7 @@ struct VersionPeriod {
     failed: bool,
 }
 
-pub fn version_timeline(ctx: &RenderContext<'_>, live: &mut LiveElements, history: &[v1::Event]) -> Markup {
+pub fn version_timeline(ctx: &RenderContext<'_>, live: &mut LiveElements, history: &[v1::Event]) -> Html {
     let now = ctx.clock.now_micros();
     let ran = version_periods(history);
     // Managers keep only the newest events, so the timeline starts no earlier than the oldest event.
@@ -60,7 +60,7 @@ impl TimeWindow {
     }
 }
 
-fn render_period(window: &TimeWindow, ran: &VersionPeriod, next: Option<&VersionPeriod>) -> Markup {
+fn render_period(window: &TimeWindow, ran: &VersionPeriod, next: Option<&VersionPeriod>) -> Html {
     let (from, to) = (window.position(ran.since), next.map_or(100.0, |next| window.position(next.since)));
     let width = (to - from).max(MIN_WIDTH_PERCENT);
     html! {
@@ -72,7 +72,7 @@ fn render_period(window: &TimeWindow, ran: &VersionPeriod, next: Option<&Version
     }
 }
 
-fn render_time_axis(look: &RenderContext<'_>, window: &TimeWindow) -> Markup {
+fn render_time_axis(look: &RenderContext<'_>, window: &TimeWindow) -> Html {
     let days = window.length_micros > 2 * DAY_MICROS;
     html! {
         @for quarter in 0..4 {

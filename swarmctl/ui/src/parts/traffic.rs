@@ -1,6 +1,6 @@
 //! Plots of a service's requests in the last hour, with one line per route and revision.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use swarm_proto::v1::TrafficHistory;
 use swarm_proto::v1::traffic_history::{Point, Series};
 
@@ -51,7 +51,7 @@ fn format_latency(seconds: f32) -> String {
 }
 
 /// Renders the request plots, hidden until there is traffic. `now` is the leader's time in microseconds.
-pub fn traffic_plots(history: Option<&TrafficHistory>, now: u64) -> Markup {
+pub fn traffic_plots(history: Option<&TrafficHistory>, now: u64) -> Html {
     let history = history.filter(|it| !it.series.is_empty());
     html! {
         div.split.even #traffic hidden[history.is_none()] {
@@ -64,7 +64,7 @@ pub fn traffic_plots(history: Option<&TrafficHistory>, now: u64) -> Markup {
     }
 }
 
-fn plot(quantity: &PlottedMetric, all: &[Series], sampling: Sampling) -> Markup {
+fn plot(quantity: &PlottedMetric, all: &[Series], sampling: Sampling) -> Html {
     let peak = all.iter().flat_map(|it| &it.points).filter_map(quantity.value).reduce(f32::max);
     let summary = peak.map(quantity.format).map_or_else(|| "no data".to_owned(), |it| format!("peak {it}"));
     let lines = all.iter().enumerate().map(|(index, series)| Line {
@@ -75,7 +75,7 @@ fn plot(quantity: &PlottedMetric, all: &[Series], sampling: Sampling) -> Markup 
     line_plot(quantity.name, &summary, quantity.unit, sampling, &lines.collect::<Vec<_>>())
 }
 
-fn legend(history: &TrafficHistory, sampling: Sampling) -> Markup {
+fn legend(history: &TrafficHistory, sampling: Sampling) -> Html {
     html! {
         section.legend {
             h2 { "Routes" }

@@ -1,6 +1,6 @@
 //! Plots of a service's CPU and memory usage in the last hour.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use swarm_proto::v1::UsageHistory;
 use swarm_proto::v1::usage_history::Point;
 
@@ -31,7 +31,7 @@ const MEMORY: PlottedMetric = PlottedMetric {
 };
 
 /// Renders the CPU and memory plots, if there is a history. `now` is the leader's time in microseconds.
-pub fn usage_plots(history: Option<&UsageHistory>, now: u64) -> Markup {
+pub fn usage_plots(history: Option<&UsageHistory>, now: u64) -> Html {
     html! {
         div.split.even #usage hidden[history.is_none()] {
             @if let Some(history) = history { (plot(&CPU, history, now)) (plot(&MEMORY, history, now)) }
@@ -39,7 +39,7 @@ pub fn usage_plots(history: Option<&UsageHistory>, now: u64) -> Markup {
     }
 }
 
-fn plot(quantity: &PlottedMetric, history: &UsageHistory, now_micros: u64) -> Markup {
+fn plot(quantity: &PlottedMetric, history: &UsageHistory, now_micros: u64) -> Html {
     let sampling = Sampling { step_micros: history.step, now_micros };
     let peak = history.points.iter().map(quantity.value).reduce(f32::max);
     let current = history.points.last().filter(|point| sampling.is_current(point.at));

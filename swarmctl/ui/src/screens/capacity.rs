@@ -1,6 +1,6 @@
 //! The screen that compares the use of services with their sizes, and shows whether the cluster can lose a node.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use swarm_proto::v1::{CapacityReport, NodeCapacity, ObjectKind, ServiceSize};
 
 use super::Screen;
@@ -30,7 +30,7 @@ pub fn capacity_screen(
     )
 }
 
-fn render_report(report: &CapacityReport) -> Markup {
+fn render_report(report: &CapacityReport) -> Html {
     let (services, nodes) = (Vec::from_iter(&report.services), Vec::from_iter(&report.nodes));
     html! {
         section {
@@ -55,7 +55,7 @@ fn render_report(report: &CapacityReport) -> Markup {
     }
 }
 
-fn row(kind: ObjectKind, cells: &[String]) -> Markup {
+fn row(kind: ObjectKind, cells: &[String]) -> Html {
     html! {
         th scope="row" { (object_link(kind, &cells[0])) }
         @for cell in &cells[1..] { td { (cell) } }

@@ -1,6 +1,6 @@
 //! The layout around every screen: breadcrumbs, navigation, search box, connection status and the equivalent command.
 
-use maud::{DOCTYPE, Markup, html};
+use maud::{DOCTYPE, Html, html};
 
 use super::Screen;
 use crate::cluster_watch::ClusterSnapshot;
@@ -23,7 +23,7 @@ pub const PAGES: [(&str, &str); 7] = [
     ("Secrets", "/secrets"),
 ];
 
-pub fn icon(mark: StatusMark) -> Markup {
+pub fn icon(mark: StatusMark) -> Html {
     let path = match mark {
         StatusMark::Healthy => TICK_ICON,
         StatusMark::Warning => TRIANGLE_ICON,
@@ -36,7 +36,7 @@ pub fn icon(mark: StatusMark) -> Markup {
 }
 
 /// Renders the number of problems, which is the only status that screen readers announce.
-pub fn problem_count(snapshot: &ClusterSnapshot) -> Markup {
+pub fn problem_count(snapshot: &ClusterSnapshot) -> Html {
     let problems = snapshot.overview.as_ref().map(|overview| &overview.problems);
     html! {
         a #sum href="/" {
@@ -52,7 +52,7 @@ pub fn problem_count(snapshot: &ClusterSnapshot) -> Markup {
 }
 
 /// Renders the banner that is shown while the data is stale. The page's script fills in the time.
-pub fn stale_notice(reason: Option<&str>) -> Markup {
+pub fn stale_notice(reason: Option<&str>) -> Html {
     html! {
         p #notice role="alert" {
             @match reason {
@@ -65,12 +65,7 @@ pub fn stale_notice(reason: Option<&str>) -> Markup {
     }
 }
 
-pub fn document(
-    cluster: &str,
-    snapshot: &ClusterSnapshot,
-    screen: &Screen,
-    live: &mut LiveElements,
-) -> Markup {
+pub fn document(cluster: &str, snapshot: &ClusterSnapshot, screen: &Screen, live: &mut LiveElements) -> Html {
     let link = if snapshot.connection_error.is_some() { "offline" } else { "live" };
     html! {
         (DOCTYPE)
@@ -98,7 +93,7 @@ pub fn document(
     }
 }
 
-fn header(cluster: &str, snapshot: &ClusterSnapshot, screen: &Screen, live: &mut LiveElements) -> Markup {
+fn header(cluster: &str, snapshot: &ClusterSnapshot, screen: &Screen, live: &mut LiveElements) -> Html {
     let last = screen.breadcrumbs.len();
     // The page's JavaScript updates this timestamp. Without JavaScript, it shows when the page was rendered.
     let clock = Clock::local();

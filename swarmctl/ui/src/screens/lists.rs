@@ -1,6 +1,6 @@
 //! The screens that list volumes, routes, images and secrets.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use swarm_proto::v1;
 use swarm_proto::v1::ObjectKind;
 
@@ -29,7 +29,7 @@ pub trait Listed {
     const CREATE_COMMAND: &'static str;
 
     fn name(&self) -> String;
-    fn cells(&self, ctx: &RenderContext<'_>) -> Markup;
+    fn cells(&self, ctx: &RenderContext<'_>) -> Html;
 
     fn url(&self) -> String {
         format!("/{}?name={}", Self::NOUN, url_encode(&self.name()))
@@ -84,7 +84,7 @@ impl Listed for v1::Volume {
         self.name.clone()
     }
 
-    fn cells(&self, ctx: &RenderContext<'_>) -> Markup {
+    fn cells(&self, ctx: &RenderContext<'_>) -> Html {
         html! {
             th scope="row" { (object_link(ObjectKind::Volume, &self.name)) }
             td { (copy_locations(self)) }
@@ -109,7 +109,7 @@ impl Listed for v1::ListedRoute {
             .unwrap_or_default()
     }
 
-    fn cells(&self, ctx: &RenderContext<'_>) -> Markup {
+    fn cells(&self, ctx: &RenderContext<'_>) -> Html {
         let certificate = self.certificate.clone().unwrap_or_default();
         let is_redirect = self.route.as_ref().is_some_and(|it| it.port == 0);
         html! {
@@ -133,7 +133,7 @@ impl Listed for v1::ListedRoute {
     }
 }
 
-fn certificate_state(certificate: &v1::RouteCertificate, now_micros: u64) -> Markup {
+fn certificate_state(certificate: &v1::RouteCertificate, now_micros: u64) -> Html {
     match (certificate.valid_until, certificate.failure.is_empty()) {
         (0, true) => marked(StatusMark::InProgress, "pending"),
         (0, false) => marked(StatusMark::Error, "failed"),
@@ -157,7 +157,7 @@ impl Listed for ListedImage {
         self.name.clone()
     }
 
-    fn cells(&self, ctx: &RenderContext<'_>) -> Markup {
+    fn cells(&self, ctx: &RenderContext<'_>) -> Html {
         let digest: String =
             self.digest.trim_start_matches("sha256:").chars().take(SHORT_DIGEST_CHARS).collect();
         html! {
@@ -187,7 +187,7 @@ impl Listed for v1::FileObject {
         self.name.clone()
     }
 
-    fn cells(&self, ctx: &RenderContext<'_>) -> Markup {
+    fn cells(&self, ctx: &RenderContext<'_>) -> Html {
         html! {
             th scope="row" { (sanitize(&self.name)) }
             td { @if self.current_version > 0 { (self.current_version) } }

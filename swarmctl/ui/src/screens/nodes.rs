@@ -1,6 +1,6 @@
 //! The screen that lists all nodes, and optionally shows where one service runs.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use swarm_proto::v1::{ObjectKind, Problem, ServiceSummary};
 
 use super::Screen;
@@ -38,7 +38,7 @@ pub fn nodes_screen(ctx: &RenderContext<'_>, live: &mut LiveElements) -> Screen 
 }
 
 /// Lists the nodes with the fullest disks, which the grid does not show.
-fn render_fullest_disks(ctx: &RenderContext<'_>) -> Markup {
+fn render_fullest_disks(ctx: &RenderContext<'_>) -> Html {
     let measured = ctx.overview.nodes.iter();
     let mut nodes: Vec<_> =
         measured.filter_map(|it| Some((it.usage.as_ref()?.fullest_disk()?.percent()?, it))).collect();
@@ -54,7 +54,7 @@ fn is_node_problem(problem: &Problem) -> bool {
     problem.subject.as_ref().is_some_and(|subject| subject.kind() == ObjectKind::Node)
 }
 
-fn render_headline(ctx: &RenderContext<'_>, mark: StatusMark, node_problems: usize) -> Markup {
+fn render_headline(ctx: &RenderContext<'_>, mark: StatusMark, node_problems: usize) -> Html {
     let nodes = ctx.overview.nodes.len();
     let service = ctx.view.selected_service.as_str();
     if !service.is_empty() {
@@ -73,7 +73,7 @@ fn render_headline(ctx: &RenderContext<'_>, mark: StatusMark, node_problems: usi
     headline(Some(mark), &title, &html! { (pluralize(tasks, "task")) " in total." })
 }
 
-fn render_problems(ctx: &RenderContext<'_>, unwell: &[&Problem]) -> Markup {
+fn render_problems(ctx: &RenderContext<'_>, unwell: &[&Problem]) -> Html {
     let going = ctx.overview.under_way.iter().filter_map(|it| Some((it, it.subject.as_ref()?)));
     let going: Vec<_> = going.filter(|(_, subject)| subject.kind() == ObjectKind::Node).collect();
     html! {
@@ -96,7 +96,7 @@ fn render_problems(ctx: &RenderContext<'_>, unwell: &[&Problem]) -> Markup {
 }
 
 /// Renders links to the largest services, with the selected service first.
-fn service_selector(look: &RenderContext<'_>) -> Markup {
+fn service_selector(look: &RenderContext<'_>) -> Html {
     let mut services: Vec<&ServiceSummary> = look.overview.services.iter().collect();
     services.sort_by_key(|it| (it.name != look.view.selected_service, std::cmp::Reverse(it.running)));
     html! {

@@ -1,6 +1,6 @@
 //! The detail screen of one service, task or node.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use swarm_proto::v1::{NodeAvailability, ObjectKind};
 use swarm_proto::{legacy, v1};
 
@@ -94,7 +94,7 @@ fn breadcrumb_trail(about: &v1::Subject, stack: &str) -> Vec<(String, String)> {
 }
 
 /// Renders why a task cannot be placed: each rule that excludes nodes, and the node that came closest.
-fn render_exclusions(explanation: &v1::Explanation) -> Markup {
+fn render_exclusions(explanation: &v1::Explanation) -> Html {
     html! {
         section #exclusions hidden[explanation.exclusions.is_empty()] {
             h2 { "Nodes that cannot run the task" }
@@ -113,7 +113,7 @@ fn render_exclusions(explanation: &v1::Explanation) -> Markup {
     }
 }
 
-fn render_facts(ctx: &RenderContext<'_>, explanation: &v1::Explanation) -> Markup {
+fn render_facts(ctx: &RenderContext<'_>, explanation: &v1::Explanation) -> Html {
     let kind = |name: &str| {
         let service = ctx.overview.services.iter().any(|it| it.name == name).then_some(ObjectKind::Service);
         service
@@ -138,7 +138,7 @@ fn render_facts(ctx: &RenderContext<'_>, explanation: &v1::Explanation) -> Marku
 }
 
 /// Renders a node's use, and the command that drains or reactivates the node.
-fn node_capacity(ctx: &RenderContext<'_>, about: &v1::Subject) -> Markup {
+fn node_capacity(ctx: &RenderContext<'_>, about: &v1::Subject) -> Html {
     let node = ctx.overview.nodes.iter().find(|node| node.id == about.id);
     let is_active = node.is_some_and(|node| node.availability() == NodeAvailability::Active);
     let (before, availability) =
@@ -152,7 +152,7 @@ fn node_capacity(ctx: &RenderContext<'_>, about: &v1::Subject) -> Markup {
 }
 
 /// Renders the logs section. The event stream fills in the lines.
-fn logs_section(ctx: &RenderContext<'_>, about: &v1::Subject) -> Markup {
+fn logs_section(ctx: &RenderContext<'_>, about: &v1::Subject) -> Html {
     let one = ctx.view.log_task_id.as_str();
     html! {
         section {
@@ -170,6 +170,6 @@ fn logs_section(ctx: &RenderContext<'_>, about: &v1::Subject) -> Markup {
     }
 }
 
-pub fn empty_logs() -> Markup {
+pub fn empty_logs() -> Html {
     html! { pre #logs tabindex="0" {} }
 }

@@ -1,6 +1,6 @@
 //! The first screen: applications, problems and nodes. A cluster without services gets a getting-started checklist.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use swarm_proto::v1;
 
 use super::Screen;
@@ -48,7 +48,7 @@ pub fn overview_screen(
     Screen { name, status_mark, breadcrumbs, command: "swarmctl status".to_owned(), search_text, main }
 }
 
-fn node_list(ctx: &RenderContext<'_>) -> Markup {
+fn node_list(ctx: &RenderContext<'_>) -> Html {
     html! {
         section #nodes {
             h2 { a href="/nodes" { "Nodes" } }
@@ -58,7 +58,7 @@ fn node_list(ctx: &RenderContext<'_>) -> Markup {
     }
 }
 
-fn render_checklist(ctx: &RenderContext<'_>, live: &mut LiveElements, checklist: &GettingStarted) -> Markup {
+fn render_checklist(ctx: &RenderContext<'_>, live: &mut LiveElements, checklist: &GettingStarted) -> Html {
     let overview = ctx.overview;
     let runs = || overview.services.iter().filter(|it| it.running > 0 && it.running == it.desired);
     let answers = runs().find(|it| !it.answers_on.is_empty());
@@ -92,7 +92,7 @@ fn render_checklist(ctx: &RenderContext<'_>, live: &mut LiveElements, checklist:
     }
 }
 
-fn add_servers_step(ctx: &RenderContext<'_>, checklist: &GettingStarted) -> Markup {
+fn add_servers_step(ctx: &RenderContext<'_>, checklist: &GettingStarted) -> Html {
     let hostnames: Vec<&str> =
         ctx.overview.nodes.iter().map(|node: &v1::NodeSummary| node.hostname.as_str()).collect();
     html! {

@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use swarm_proto::v1;
 use swarm_proto::v1::{NodeAvailability, ObjectKind};
 
@@ -147,7 +147,7 @@ fn command_result(name: &str, line: &str, is_urgent: bool) -> SearchResult {
     }
 }
 
-pub fn render_suggestions(found: &[SearchResult]) -> Markup {
+pub fn render_suggestions(found: &[SearchResult]) -> Html {
     html! {
         @for (at, it) in found.iter().enumerate() {
             @let (to, line) = match &it.action { SearchAction::Link(to) => (Some(to), None), SearchAction::Command(line) => (None, Some(line)) };
@@ -160,7 +160,7 @@ pub fn render_suggestions(found: &[SearchResult]) -> Markup {
 }
 
 /// Asks whether to run a command, or explains why the dashboard cannot run it.
-pub fn command_offer(ctx: &RenderContext<'_>, runner: &CommandRunner, line: &str, effect: &str) -> Markup {
+pub fn command_offer(ctx: &RenderContext<'_>, runner: &CommandRunner, line: &str, effect: &str) -> Html {
     let obstacle = match runner.parse_arguments(line) {
         Err(reason) => Some(reason),
         Ok(_) if !is_printable(line) => Some("the command contains control characters".to_owned()),

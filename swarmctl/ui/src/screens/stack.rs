@@ -1,6 +1,6 @@
 //! The screen of a stack: its summary, actions, services, live logs, history and definition.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use swarm_model::Verb;
 use swarm_proto::v1::{ObjectKind, ServiceSummary};
 use swarm_proto::{legacy, v1};
@@ -62,7 +62,7 @@ pub fn stack_screen(
     Screen { name: name.to_owned(), status_mark, breadcrumbs, command, search_text: String::new(), main }
 }
 
-fn graph_or_list(ctx: &RenderContext<'_>, live: &mut LiveElements, services: &[&ServiceSummary]) -> Markup {
+fn graph_or_list(ctx: &RenderContext<'_>, live: &mut LiveElements, services: &[&ServiceSummary]) -> Html {
     let graph = render_graph(ctx, services);
     let listed = if graph.is_some() { &[] } else { services };
     let mut parts = listed.chunks(listed.len().div_ceil(LIST_PARTS).max(1));
@@ -84,7 +84,7 @@ fn graph_or_list(ctx: &RenderContext<'_>, live: &mut LiveElements, services: &[&
 }
 
 /// Renders the stack's revisions, like `swarmctl stack history`.
-fn revision_history(ctx: &RenderContext<'_>, name: &str, revisions: &[v1::stack::Revision]) -> Markup {
+fn revision_history(ctx: &RenderContext<'_>, name: &str, revisions: &[v1::stack::Revision]) -> Html {
     html! {
         section #revisions hidden[revisions.is_empty()] {
             h2 { "History" }

@@ -1,6 +1,6 @@
 //! The screen of one volume, with its backup schedule and its backups.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use swarm_proto::v1;
 use swarm_proto::v1::ObjectKind;
 
@@ -60,7 +60,7 @@ pub fn volume_screen(
 }
 
 /// Renders the nodes that have the volume's data, with its size on each.
-pub fn copy_locations(volume: &v1::Volume) -> Markup {
+pub fn copy_locations(volume: &v1::Volume) -> Html {
     const MAX_SHOWN: usize = 3;
     html! {
         @if volume.removed { "being removed " }
@@ -76,7 +76,7 @@ pub fn copy_locations(volume: &v1::Volume) -> Markup {
     }
 }
 
-fn render_facts(ctx: &RenderContext<'_>, volume: &v1::Volume) -> Markup {
+fn render_facts(ctx: &RenderContext<'_>, volume: &v1::Volume) -> Html {
     html! {
         dt { "Data" } dd { (copy_locations(volume)) }
         dt { "Used by" } dd { (service_links(&volume.services)) }
@@ -97,7 +97,7 @@ fn render_facts(ctx: &RenderContext<'_>, volume: &v1::Volume) -> Markup {
     }
 }
 
-fn backup_controls(ctx: &RenderContext<'_>, volume: &v1::Volume) -> Markup {
+fn backup_controls(ctx: &RenderContext<'_>, volume: &v1::Volume) -> Html {
     html! {
         @if ctx.access_level == AccessLevel::RunCommands && !volume.removed {
             h2 { "Back up now" }
@@ -107,7 +107,7 @@ fn backup_controls(ctx: &RenderContext<'_>, volume: &v1::Volume) -> Markup {
     }
 }
 
-fn destination_form(volume: &v1::Volume) -> Markup {
+fn destination_form(volume: &v1::Volume) -> Html {
     html! {
         p.soft { "The volume has no backup schedule. Enter a directory on its node, or s3://BUCKET/PREFIX." }
         form.fields action=(Action::BackUp.url(&volume.name)) {
@@ -129,7 +129,7 @@ fn destination_form(volume: &v1::Volume) -> Markup {
     }
 }
 
-fn backup_list(ctx: &RenderContext<'_>, name: &str, backups: &Fetched<Vec<v1::Backup>>) -> Markup {
+fn backup_list(ctx: &RenderContext<'_>, name: &str, backups: &Fetched<Vec<v1::Backup>>) -> Html {
     let newest_first: Vec<&v1::Backup> = backups.items().iter().rev().collect();
     let cells = |backup: &v1::Backup| {
         html! {

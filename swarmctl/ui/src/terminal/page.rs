@@ -1,6 +1,6 @@
 //! Renders the terminal page and embeds its files. The page omits `live.js`, whose shortcuts would take the shell's keys.
 
-use maud::{DOCTYPE, Markup, html};
+use maud::{DOCTYPE, Html, html};
 
 use crate::parts::AccessLevel;
 
@@ -11,7 +11,7 @@ pub const XTERM_SCRIPT: &str = include_str!(concat!(env!("OUT_DIR"), "/xterm.js"
 pub const XTERM_STYLE: &str = include_str!(concat!(env!("OUT_DIR"), "/xterm.css"));
 
 /// Renders the page of `task`, which is an ID or a name. `name` is for display.
-pub fn render_page(cluster: &str, access_level: AccessLevel, task: &str, name: &str) -> Markup {
+pub fn render_page(cluster: &str, access_level: AccessLevel, task: &str, name: &str) -> Html {
     html! {
         (DOCTYPE)
         html lang="en" {
@@ -36,7 +36,7 @@ pub fn render_page(cluster: &str, access_level: AccessLevel, task: &str, name: &
     }
 }
 
-fn content(access_level: AccessLevel, task: &str, xterm_script: &str) -> Markup {
+fn content(access_level: AccessLevel, task: &str, xterm_script: &str) -> Html {
     let command = html! { code { "swarmctl exec -it " (task) " sh" } };
     html! {
         @if access_level == AccessLevel::ReadOnly {
@@ -82,7 +82,7 @@ mod tests {
             (AccessLevel::RunCommands, "", false, ["npm ci --ignore-scripts", command]),
             (AccessLevel::ReadOnly, "code", false, ["Permission denied", "deployer"]),
         ] {
-            let page = content(access_level, "web.1", xterm_script).0;
+            let page = content(access_level, "web.1", xterm_script).into_string();
             assert_eq!(page.contains("<script"), has_terminal, "{page}");
             assert!(expected.iter().all(|text| page.contains(text)), "{page}");
         }

@@ -65,7 +65,7 @@ fn written_paths(
 ) -> Vec<(Option<NodeId>, PathBuf)> {
     let locate = |mount: &Mount| {
         if let MountKind::Bind { source, .. } = &mount.kind {
-            return Some((service.data_node(1), source.into())).filter(|_| source != "/");
+            return (source != "/").then_some((service.data_node(1), source.into()));
         }
         let volume = store.volume(volume_name(mount)?)?;
         let host = volume.current_host_path()?;

@@ -1,6 +1,6 @@
 //! Formats times, sizes, names and bars for display.
 
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 use swarm_proto::v1;
 
 use super::super::state::TopState;
@@ -8,9 +8,9 @@ use super::super::state::TopState;
 const GIB: u64 = 1 << 30;
 const TIB: u64 = 1 << 40;
 
-fn to_local_time(micros: u64, state: &TopState) -> Option<Zoned> {
+fn to_local_time(micros: u64, state: &TopState) -> Option<ZonedDateTime> {
     let micros = i64::try_from(micros).ok().filter(|micros| *micros > 0)?;
-    Some(jiff::Timestamp::from_microsecond(micros).ok()?.to_zoned(state.time_zone.clone()))
+    Some(jiff::Timestamp::from_microsecond(micros).ok()?.to_zoned_datetime(state.time_zone.clone()))
 }
 
 /// Formats a time in the shortest form that is unambiguous now, e.g. `13:11`, `Tue 03:12` or `11 Dec`.
