@@ -30,7 +30,7 @@ jobs:
     needs: version
     runs-on: ubuntu-24.04
     # Programs built on Debian 12 also run on Ubuntu 22.04 and RHEL 9.
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     timeout-minutes: 90
     strategy:
       matrix:
@@ -51,16 +51,19 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
-      - run: rustup toolchain install 1.95 --profile minimal --target x86_64-apple-darwin
+      - run: rustup toolchain install 1.100 --profile minimal --target x86_64-apple-darwin
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       - run: npm ci --ignore-scripts
         working-directory: swarmctl/ui/xterm
-      - run: cargo +1.95 build --locked --release -p swarmctl --target aarch64-apple-darwin --target x86_64-apple-darwin
+      - run: cargo +1.100 build --locked --release -p swarmctl --target aarch64-apple-darwin --target x86_64-apple-darwin
       - run: lipo -create -output target/swarmctl target/*-apple-darwin/release/swarmctl
       - run: target/swarmctl stack config -c deploy/examples/shop/compose.yaml
       - run: grep -qaF 'The xterm.js authors' target/swarmctl
       - run: tools/notices --target aarch64-apple-darwin --target x86_64-apple-darwin --output target swarmctl
         env:
-          RUSTUP_TOOLCHAIN: "1.95"
+          RUSTUP_TOOLCHAIN: "1.100"
       - run: tar -czf swarmctl-macos.tar.gz LICENSE -C target swarmctl THIRD-PARTY-NOTICES.txt RUST-NOTICES.html
       - uses: actions/upload-artifact@v4
         with:

@@ -19,7 +19,7 @@ jobs:
     timeout-minutes: ${{ inputs.all && 360 || 90 }}
     container:
       # The tests install Debian 12's packages, and create namespaces, cgroups and loop devices.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --cgroupns host --init
       volumes:
         - /dev:/dev
