@@ -145,7 +145,7 @@ fn parse_elf(elf: &[u8]) -> Option<Requirements> {
 fn needed_glibc(elf: &[u8]) -> Option<GlibcVersion> {
     let sections = elf.get(field(elf, 40, 8)?..)?.as_chunks::<64>().0.iter().take(field(elf, 60, 2)?);
     let content = |section: &[u8]| elf.get(field(section, 24, 8)?..)?.get(..field(section, 32, 8)?);
-    let section = sections.clone().find(|section| field(section, 4, 4) == Some(SHT_GNU_VERNEED))?;
+    let section = sections.clone().find(|section| field(*section, 4, 4) == Some(SHT_GNU_VERNEED))?;
     let strings = content(sections.clone().nth(field(section, 40, 4)?)?)?;
     let (mut library, mut highest) = (content(section)?, None);
     loop {

@@ -205,9 +205,9 @@ impl<'a> PathPlan<'a> {
                 if self.facts.is_ci_job { "CI is set" } else { "a CI job mounted it first" }.to_owned(),
             );
         }
-        let source = Some(Path::new(source)).filter(|_| {
-            !self.facts.local[source].is_file && !self.facts.outline.stated_storage.contains_key(source)
-        })?;
+        let is_unstated_directory =
+            !self.facts.local[source].is_file && !self.facts.outline.stated_storage.contains_key(source);
+        let source = is_unstated_directory.then_some(Path::new(source))?;
         let mut stated = self.facts.outline.stated_storage.iter();
         stated
             .any(|(path, storage)| *storage == PathStorage::Volume && source.starts_with(path))
