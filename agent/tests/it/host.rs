@@ -171,9 +171,8 @@ fn ip(arguments: &str) {
 /// Returns the path of the shim binary, which the workspace build puts next to the tests.
 fn shim_path() -> PathBuf {
     let test = std::env::current_exe().unwrap();
-    let shim = test.ancestors().nth(2).unwrap().join("swarm-shim");
-    assert!(shim.is_file(), "{} not found: run `cargo build --workspace --bins --tests`", shim.display());
-    shim
+    let shim = test.ancestors().map(|directory| directory.join("swarm-shim")).find(|path| path.is_file());
+    shim.expect("swarm-shim not found: run `cargo build --workspace --bins --tests`")
 }
 
 /// Stores an image with the host's static busybox in `content`.
