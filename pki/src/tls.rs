@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use rustls::client::{Resumption, WantsClientCert, WebPkiServerVerifier};
+use rustls::crypto::ring::kx_group::{SECP256R1, X25519};
 use rustls::pki_types::CertificateDer;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{ClientConfig, ConfigBuilder, RootCertStore, ServerConfig};
@@ -43,7 +44,8 @@ pub fn reporting_server_config(
     credentials: &Credentials,
     report: impl Fn(NodeId) + Send + Sync + 'static,
 ) -> Result<Arc<ServerConfig>, TlsError> {
-    let provider = swarm_tls::provider();
+    // Every TLS 1.3 client supports P-256, so the slow P-384 is not needed.
+    let provider = swarm_tls::provider_with_groups(&[X25519, SECP256R1]);
     let roots = Arc::new(root_store(credentials.roots()?)?);
     let verifier = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&provider))
         .allow_unauthenticated()

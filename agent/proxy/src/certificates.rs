@@ -5,13 +5,10 @@ use std::fmt;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use rustls::ServerConfig;
-use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use tokio_rustls::TlsAcceptor;
 
 use crate::log::Log;
 use crate::protocol::Certificate;
@@ -27,16 +24,6 @@ struct CertificateEntry {
 }
 
 impl Certificates {
-    pub fn acceptor(self: &Arc<Self>) -> Result<TlsAcceptor, rustls::Error> {
-        let mut config = ServerConfig::builder_with_provider(swarm_tls::provider())
-            .with_safe_default_protocol_versions()?
-            .with_no_client_auth()
-            .with_cert_resolver(self.clone());
-        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        config.ticketer = ring::Ticketer::new()?;
-        Ok(Arc::new(config).into())
-    }
-
     /// Parses only the certificates that changed. If one is unusable, its host keeps the previous certificate.
     ///
     /// A CDN may redirect an HTTP-01 challenge to HTTPS, and CAs accept any certificate there. So a `challenged` host
@@ -72,8 +59,9 @@ fn wildcard_of(host: &str) -> Option<String> {
 }
 
 fn placeholder(host: &str) -> anyhow::Result<Arc<CertifiedKey>> {
-    let issued = rcgen::generate_simple_self_signed([host.to_owned()])?;
-    parse(&Certificate { chain: issued.cert.pem(), key: issued.signing_key.serialize_pem() })
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
+    let certificate = rcgen::CertificateParams::new([host.to_owned()])?.self_signed(&key)?;
+    parse(&Certificate { chain: certificate.pem(), key: key.serialize_pem() })
 }
 
 fn parse(source: &Certificate) -> anyhow::Result<Arc<CertifiedKey>> {

@@ -15,6 +15,7 @@ mod request;
 
 mod client;
 mod shared;
+mod tls_acceptor;
 
 mod certificates;
 mod connection_counter;

@@ -26,6 +26,7 @@ use crate::log::{Log, LogWriter};
 use crate::origin::{Origin, Scheme};
 use crate::rules::{LoginQueue, RateLimiter};
 use crate::shared::ProxyState;
+use crate::tls_acceptor::TlsAcceptor;
 use crate::traffic::Quota;
 
 const MAX_WORKER_THREADS: usize = 8;
@@ -72,7 +73,7 @@ impl Proxy {
             threads,
             routing: ArcSwap::default(),
             table_changed: Notify::new(),
-            tls: certificates.acceptor().map_err(io::Error::other)?,
+            tls: TlsAcceptor::new(&certificates).map_err(io::Error::other)?,
             certificates,
             connections: ConnectionCounter::new(threads),
             rate_limiter: RateLimiter::new(),

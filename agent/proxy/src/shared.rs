@@ -5,7 +5,6 @@ use std::sync::atomic::AtomicBool;
 
 use arc_swap::ArcSwap;
 use tokio::sync::Notify;
-use tokio_rustls::TlsAcceptor;
 
 use crate::certificates::Certificates;
 use crate::connection_counter::ConnectionCounter;
@@ -13,6 +12,7 @@ use crate::limits::Limits;
 use crate::log::Log;
 use crate::routing::RoutingTable;
 use crate::rules::{LoginQueue, RateLimiter};
+use crate::tls_acceptor::TlsAcceptor;
 use crate::traffic::Quota;
 
 pub(crate) struct ProxyState {

@@ -363,3 +363,19 @@ fn the_issue_time_is_derived_correctly_for_short_lifetimes() {
         assert_eq!(credentials.validity().unwrap().1, now + lifetime);
     }
 }
+
+#[tokio::test]
+async fn a_handshake_between_nodes_uses_x25519_in_one_round_trip() {
+    let cluster = Cluster::new(1);
+    let server = swarm_pki::server_config(&cluster.member(1, NodeRole::Manager)).unwrap();
+    let client = swarm_pki::client_config(&cluster.member(2, NodeRole::Worker)).unwrap();
+    let (near, far) = tokio::io::duplex(1 << 16);
+    let name = "swarm-manager".try_into().unwrap();
+    let (connected, _accepted) = tokio::join!(
+        tokio_rustls::TlsConnector::from(client).connect(name, near),
+        tokio_rustls::TlsAcceptor::from(server).accept(far),
+    );
+    let (_, connection) = connected.unwrap().into_inner();
+    assert_eq!(connection.handshake_kind(), Some(rustls::HandshakeKind::Full));
+    assert_eq!(connection.negotiated_key_exchange_group().unwrap().name(), rustls::NamedGroup::X25519);
+}

@@ -104,6 +104,33 @@ async fn certificates_are_selected_by_sni_and_an_invalid_one_does_not_affect_oth
 }
 
 #[tokio::test]
+async fn a_handshake_uses_the_first_group_of_the_client_in_one_round_trip() {
+    let issued = rcgen::generate_simple_self_signed(["a.test".to_owned()]).unwrap();
+    let certificate = Certificate { chain: issued.cert.pem(), key: issued.signing_key.serialize_pem() };
+    let mut proxy = TestProxy::start(TEST_LIMITS, vec![]).await;
+    proxy.apply(Table { certificates: [("a.test".into(), certificate)].into(), ..Table::default() }).await;
+    let mut roots = RootCertStore::empty();
+    roots.add(issued.cert.der().clone()).unwrap();
+    let mut groups = swarm_tls::KEY_EXCHANGE_GROUPS;
+    for version in rustls::ALL_VERSIONS {
+        for _ in 0..groups.len() {
+            groups.rotate_left(1);
+            let config = ClientConfig::builder_with_provider(swarm_tls::provider_with_groups(&groups))
+                .with_protocol_versions(&[version])
+                .unwrap()
+                .with_root_certificates(roots.clone())
+                .with_no_client_auth();
+            let stream = TcpStream::connect(proxy.https).await.unwrap();
+            let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
+            let (_, connection) =
+                connector.connect("a.test".try_into().unwrap(), stream).await.unwrap().into_inner();
+            assert_eq!(connection.handshake_kind(), Some(rustls::HandshakeKind::Full));
+            assert_eq!(connection.negotiated_key_exchange_group().unwrap().name(), groups[0].name());
+        }
+    }
+}
+
+#[tokio::test]
 async fn the_last_table_is_restored_and_a_torn_one_is_ignored() {
     let mut file = tempfile::tempfile().unwrap();
     file.write_all(b"{\"id\":").unwrap();

@@ -126,8 +126,7 @@ pub fn with_many_routes(options: &Options, report: &mut Report) -> anyhow::Resul
 impl Setup {
     fn start() -> anyhow::Result<Self> {
         let cluster = start_cluster(1);
-        // rcgen's default key type is ECDSA P-256.
-        let key = rcgen::KeyPair::generate()?;
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let certificate = rcgen::CertificateParams::new([format!("*.{DOMAIN}")])?.self_signed(&key)?;
         let pem = cluster.write("tls.pem", format!("{}{}", certificate.pem(), key.serialize_pem()));
         cluster.ctl_ok(&["secret", "create", "tls", &pem]);
