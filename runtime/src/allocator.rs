@@ -34,17 +34,20 @@ impl Allocator {
         // mimalloc requests huge pages, which cost 2 MiB each on first use and made up three quarters of an idle
         // daemon's memory. Containers still get them: see `allow_huge_pages`.
         let _ = disable_transparent_huge_pages(true);
+        purge_small_pages();
         IS_DAEMON.store(true, Ordering::Relaxed);
     }
 
     /// Returns mimalloc's free pages to the kernel. By itself, it keeps tens of megabytes after a build or a pull.
     pub fn release_free_memory() {
-        // SAFETY: this is the signature in mimalloc.h. The function is thread-safe and accepts either argument.
-        unsafe extern "C" {
-            safe fn mi_collect(force: bool);
-        }
-        mi_collect(true);
+        mimalloc::collect(true);
     }
+}
+
+/// By default, mimalloc returns only whole huge pages to the kernel, so one live block keeps 2 MiB resident.
+fn purge_small_pages() {
+    const ALLOW_AND_SPLIT: libc::c_long = 1;
+    mimalloc::option_set(mimalloc::sys::mi_option_allow_thp, ALLOW_AND_SPLIT);
 }
 
 /// Re-enables transparent huge pages, so that child processes do not inherit the daemon's setting.
@@ -149,13 +152,15 @@ mod tests {
         let resident_pages = || -> usize {
             fs::read_to_string("/proc/self/statm").unwrap().split(' ').nth(1).unwrap().parse().unwrap()
         };
-        let layout = Layout::from_size_align(1 << 20, 8).expect("valid");
-        // SAFETY: each block is used within its layout and freed once.
+        purge_small_pages();
+        let layout = Layout::from_size_align(16 << 10, 8).expect("valid");
+        // SAFETY: each block is used within its layout and freed at most once.
         let with_blocks = unsafe {
-            let blocks = [(); 64].map(|()| MiMalloc.alloc(layout));
+            let blocks = [(); 4096].map(|()| MiMalloc.alloc(layout));
             blocks.iter().for_each(|block| block.write_bytes(1, layout.size()));
             let with_blocks = resident_pages();
-            blocks.iter().for_each(|block| MiMalloc.dealloc(*block, layout));
+            // Each huge page keeps a live block.
+            blocks.chunks(100).flat_map(|run| &run[1..]).for_each(|block| MiMalloc.dealloc(*block, layout));
             with_blocks
         };
         Allocator::release_free_memory();
