@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use http::{Response, Version};
+use http::Response;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 
 use super::compression::Compressor;
@@ -16,27 +16,20 @@ pub type Polled = Poll<Option<io::Result<Frame<Bytes>>>>;
 
 pub enum BodySource {
     Local(Bytes),
-    Backend { body: Incoming, is_http2: bool },
+    Backend(Incoming),
     Compressed(Box<Compressor>),
 }
 
 impl BodySource {
     pub fn of_backend(response: Response<Incoming>) -> Response<Self> {
-        let is_http2 = response.version() == Version::HTTP_2;
-        response.map(|body| Self::Backend { body, is_http2 })
+        response.map(Self::Backend)
     }
 
     pub fn poll_frame(&mut self, cx: &mut Context<'_>) -> Polled {
         match self {
             Self::Local(bytes) if bytes.is_empty() => Poll::Ready(None),
             Self::Local(bytes) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes))))),
-            Self::Backend { body, is_http2 } => match Pin::new(&mut *body).poll_frame(cx) {
-                // hyper reports a reset with NO_ERROR as the end, even if the stream was not finished.
-                Poll::Ready(None) if *is_http2 && !body.is_end_stream() => {
-                    Poll::Ready(Some(Err(io::ErrorKind::UnexpectedEof.into())))
-                }
-                polled => polled.map_err(io::Error::other),
-            },
+            Self::Backend(body) => Pin::new(body).poll_frame(cx).map_err(io::Error::other),
             Self::Compressed(compressor) => compressor.poll_frame(cx),
         }
     }
@@ -44,7 +37,7 @@ impl BodySource {
     fn is_end_stream(&self) -> bool {
         match self {
             Self::Local(bytes) => bytes.is_empty(),
-            Self::Backend { body, .. } => body.is_end_stream(),
+            Self::Backend(body) => body.is_end_stream(),
             Self::Compressed(_) => false,
         }
     }
@@ -52,7 +45,7 @@ impl BodySource {
     pub fn size_hint(&self) -> SizeHint {
         match self {
             Self::Local(bytes) => SizeHint::with_exact(bytes.len() as u64),
-            Self::Backend { body, .. } => body.size_hint(),
+            Self::Backend(body) => body.size_hint(),
             Self::Compressed(_) => SizeHint::new(),
         }
     }
