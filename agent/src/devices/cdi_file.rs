@@ -99,7 +99,8 @@ pub fn read(path: &Path) -> Result<DeviceFile, String> {
     let file: DeviceFile = if path.extension().is_some_and(|ending| ending == "json") {
         serde_json::from_str(&text).map_err(|error| error.to_string())?
     } else {
-        serde_saphyr::from_str(&text).map_err(|error| error.to_string())?
+        let options = serde_saphyr::options! { coerce_quoted_scalars: true };
+        serde_saphyr::from_str_with_options(&text, options).map_err(|error| error.to_string())?
     };
     file.validate()?;
     Ok(file)

@@ -112,6 +112,12 @@ fn an_invalid_file_does_not_affect_other_files() {
 }
 
 #[test]
+fn numbers_in_yaml_may_be_quoted() {
+    let (directory, _) = load_files(&[("a.yaml", &GPU_CDI_YAML.replace("gid: 44", "gid: \"44\""))]);
+    assert_eq!(cdi_file::read(&directory.path().join("a.yaml")).err(), None);
+}
+
+#[test]
 fn changed_files_are_detected() {
     let (directory, _) = load_files(&[]);
     let mut watch = DeviceWatch::new(vec![directory.path().to_owned()], engine(&[]));

@@ -1,6 +1,6 @@
 //! Connects containers to networks and disconnects them. A running container keeps running.
 
-use axum::http::{HeaderValue, StatusCode, header};
+use axum::http::StatusCode;
 use bollard_stubs::models as docker;
 use serde_json::{Value, json};
 use swarm_model::standalone::is_on_bridge;
@@ -8,6 +8,7 @@ use swarm_model::{BridgeState, SystemFields};
 use swarm_proto::v1;
 
 use super::live_changes::{apply, find_single};
+use super::swarm::done_with_warnings;
 use crate::call::ApiCall;
 use crate::container::Container;
 use crate::error::{Error, Result};
@@ -31,14 +32,9 @@ pub async fn connect(call: ApiCall) -> Result {
     let network = network_name(&catalog, &call.id)?;
     let container = find_single(call.cluster(), &container, "update --network-add").await?;
     let join = |spec: &mut v1::ServiceSpec| join(spec, &container, network, &endpoint, &catalog);
-    let warnings = join(&mut container.service.spec.clone().unwrap_or_default())?.into_vec();
+    let warnings = join(&mut container.service.spec.clone().unwrap_or_default())?;
     apply(call.cluster(), &container, |spec| join(spec).map(drop)).await?;
-    // The response has no body that could carry warnings.
-    let mut response = empty(StatusCode::OK)?;
-    for value in warnings.iter().filter_map(|it| HeaderValue::try_from(format!("299 - {it:?}")).ok()) {
-        response.headers_mut().append(header::WARNING, value);
-    }
-    Ok(response)
+    done_with_warnings(warnings)
 }
 
 pub async fn disconnect(call: ApiCall) -> Result {

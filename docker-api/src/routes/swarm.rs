@@ -40,7 +40,7 @@ pub fn done_with_warnings(warnings: Warnings) -> Result {
 
 fn add_warnings(mut response: axum::response::Response, warnings: Warnings) -> Result {
     for warning in warnings.into_vec() {
-        if let Ok(value) = HeaderValue::from_str(&format!("299 - {warning:?}")) {
+        if let Ok(value) = HeaderValue::from_bytes(format!("299 - {warning:?}").as_bytes()) {
             response.headers_mut().append(WARNING, value);
         }
     }
@@ -226,5 +226,18 @@ fn membership_error(status: Status) -> Error {
         ),
         Code::FailedPrecondition => Error::unavailable(status.message()),
         _ => status.into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_warning_keeps_text_that_is_not_ascii() {
+        let mut warnings = Warnings::default();
+        warnings.push("café");
+        let response = done_with_warnings(warnings).unwrap();
+        assert_eq!(response.headers()[WARNING].as_bytes(), "299 - \"café\"".as_bytes());
     }
 }
