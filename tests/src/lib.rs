@@ -5,4 +5,5 @@ pub mod bench;
 pub mod chaos;
 pub mod e2e;
 pub mod load;
+pub mod supervisor;
 pub mod upgrade;

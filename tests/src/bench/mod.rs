@@ -45,7 +45,6 @@ pub mod operator;
 pub mod process;
 pub mod programs;
 pub mod statistics;
-pub mod supervisor;
 
 use std::time::Duration;
 

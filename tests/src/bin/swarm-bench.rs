@@ -7,12 +7,12 @@ use swarm_runtime::allocator::Allocator;
 use swarm_tests::bench::programs::{
     self, BUSYBOX, CURL, DEMO, DOCKER, HAPROXY, IP, NGINX, Program, SWARMCTL, SWARMD,
 };
-use swarm_tests::bench::supervisor::supervise;
 use swarm_tests::bench::{
     ageing, backup, balance, build, commit, dashboard, distance, docker_api, exec, failover, fleet, idle,
     ingress, logs, moves, network, node_loss, outliers, overview, peer_distribution, placement, preview,
     ready, rebuild, scheduler, secret, shop, start, store, submit, undo, up, visitors, volume, wake,
 };
+use swarm_tests::supervisor::supervise;
 use tracing_subscriber::EnvFilter;
 
 /// Measures parts of the system and checks that what they did is right.

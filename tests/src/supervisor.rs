@@ -15,7 +15,7 @@ use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 use rustix::process::{getpid, set_child_subreaper};
 
-use super::process::children;
+use crate::bench::process::children;
 use crate::e2e::{Leftovers, kill, unmount_and_remove};
 
 const CHILD_VARIABLE: &str = "SWARM_BENCH_SUPERVISED";
