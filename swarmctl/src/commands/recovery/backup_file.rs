@@ -69,3 +69,31 @@ fn first_entry(compressed: impl Read + Send + 'static) -> io::Result<Box<dyn Rea
     let size = tar::Header::from_byte_slice(&block).entry_size()?;
     Ok(Box::new(archive.take(size)))
 }
+
+#[cfg(test)]
+mod tests {
+    use age::secrecy::ExposeSecret;
+
+    use super::*;
+
+    #[test]
+    #[expect(deprecated, reason = "backups use X25519 keys")]
+    fn an_encrypted_backup_opens_with_its_key_in_either_case_and_with_no_other_key() {
+        let key = age::x25519::Identity::generate();
+        let mut archive = tar::Builder::new(Vec::new());
+        let mut header = tar::Header::new_gnu();
+        header.set_size(5);
+        archive.append_data(&mut header, "backup", &b"state"[..]).unwrap();
+        let compressed = zstd::encode_all(&archive.into_inner().unwrap()[..], 0).unwrap();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, age::encrypt(&key.to_public(), &compressed).unwrap()).unwrap();
+
+        for change_case in [str::to_uppercase, str::to_lowercase] {
+            let keys =
+                format!("# created: 2026-12-24\r\n{}\r\n", change_case(key.to_string().expose_secret()));
+            assert_eq!(io::read_to_string(open(file.path(), &keys).unwrap()).unwrap(), "state");
+        }
+        let other = age::x25519::Identity::generate().to_string();
+        assert!(open(file.path(), other.expose_secret()).is_err());
+    }
+}
