@@ -1,6 +1,6 @@
-//! Runs a benchmark in a child process, and removes what the child leaves behind when it fails or is interrupted.
+//! Runs a benchmark or long test in a child process, and removes what the child leaves behind, also after a signal.
 //!
-//! The supervisor is a subreaper, so it inherits every orphaned daemon and container. It trusts the benchmark to keep
+//! The supervisor is a subreaper, so it inherits every orphaned daemon and container. It trusts the child to keep
 //! its other resources in `TMPDIR`, or to name them with [`crate::e2e::unique_name`].
 
 use std::collections::BTreeSet;
@@ -18,16 +18,16 @@ use rustix::process::{getpid, set_child_subreaper};
 use crate::bench::process::children;
 use crate::e2e::{Leftovers, kill, unmount_and_remove};
 
-const CHILD_VARIABLE: &str = "SWARM_BENCH_SUPERVISED";
+const CHILD_VARIABLE: &str = "SWARM_TEST_SUPERVISED";
 const KILL_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Starts this program again, where the same call runs `benchmark`. Must be called before any thread is spawned.
-pub fn supervise(benchmark: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<ExitCode> {
+/// Starts this program again, where the same call runs `work`. Must be called before any thread is spawned.
+pub fn supervise(work: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<ExitCode> {
     let signals = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP, Signal::SIGCHLD]);
     if std::env::var_os(CHILD_VARIABLE).is_some() {
         signals.thread_unblock()?;
-        return benchmark().map(|()| ExitCode::SUCCESS);
+        return work().map(|()| ExitCode::SUCCESS);
     }
     signals.thread_block()?;
     set_child_subreaper(Some(getpid()))?;

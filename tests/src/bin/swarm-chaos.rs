@@ -1,7 +1,10 @@
 //! `swarm-chaos`: injects faults into a real cluster under load. Exits with 1 if the cluster does not survive a fault.
 
+use std::process::ExitCode;
+
 use clap::Parser;
 use swarm_tests::chaos;
+use swarm_tests::supervisor::supervise;
 
 /// Strikes a cluster of three managers and two workers on this machine with faults, and checks what it does (root)
 #[derive(Debug, Parser)]
@@ -11,9 +14,13 @@ struct Arguments {
     options: chaos::Options,
 }
 
-fn main() -> anyhow::Result<()> {
+fn main() -> anyhow::Result<ExitCode> {
     let options = Arguments::parse().options;
-    let summary = chaos::run(&options, |line| eprintln!("{line}"))?;
+    supervise(|| run(&options))
+}
+
+fn run(options: &chaos::Options) -> anyhow::Result<()> {
+    let summary = chaos::run(options, |line| eprintln!("{line}"))?;
     println!(
         "{} faults survived: {} acknowledged writes, none lost; {} requests; slowest to be whole again: {}, {:.1} s",
         summary.faults,
