@@ -146,8 +146,8 @@ fn up_does_no_harm_beside_docker_and_adopt_moves_a_project_in_and_back() {
 #[test]
 fn a_failed_adoption_returns_with_the_writes_that_its_tasks_have_accepted() {
     let server = Server::start(2).with_project();
-    let check =
-        "    healthcheck: {test: 'echo accepted >/data/row; false', interval: 200ms, retries: 1}\n    ports";
+    // The check does not truncate the file, because the stop can kill it before it writes.
+    let check = "    healthcheck: {test: 'echo accepted 1<>/data/row; false', interval: 200ms, retries: 1}\n    ports";
     server.cluster.write("laptop/compose.yaml", PROJECT.replace("    ports", check));
     server.ctl("laptop", "adopt -f compose.yaml").assert_error("stays in Docker");
     server.check_data();
