@@ -83,6 +83,37 @@ fn changes_of_a_running_container_give_dockers_events() {
 }
 
 #[test]
+fn a_subscription_gets_the_starts_exits_and_health_changes_since_its_listing() {
+    let (up, down) = (|| running(|_| {}), || ended(TaskState::Failed));
+    let created = running(|task| task.status = None);
+    let healthy = running(|task| task.status.get_or_insert_default().set_health(v1::HealthState::Healthy));
+    let replica = |revision: u64| Container {
+        service: Arc::default(),
+        ..running(|task| {
+            (task.id, task.revision) = (format!("t{revision}"), revision);
+            task.set_desired(DesiredState::Running);
+        })
+    };
+    for (listed, current, expected) in [
+        (vec![up()], vec![up()], ""),
+        (vec![down()], vec![down()], ""),
+        (vec![], vec![down()], ""),
+        (vec![down()], vec![], ""),
+        (vec![replica(2)], vec![replica(1), replica(2)], ""),
+        (vec![replica(1)], vec![replica(1), replica(2)], "start"),
+        (vec![], vec![up()], "start"),
+        (vec![created], vec![up()], "start"),
+        (vec![up()], vec![healthy], "health_status: healthy"),
+        (vec![up()], vec![restarted()], "die, start"),
+        (vec![up()], vec![down()], "die"),
+        (vec![up()], vec![], "die"),
+    ] {
+        let translator = Translator::new(cluster(), &current);
+        assert_eq!(describe(events_since_listing(&listed, translator.containers())), expected);
+    }
+}
+
+#[test]
 fn access_to_a_container_gives_events() {
     let mut translator = Translator::new(cluster(), [&running(|_| {})]);
     for (verb, command, expected) in [
