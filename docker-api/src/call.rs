@@ -18,7 +18,6 @@ use crate::cluster::Cluster;
 use crate::error::{Error, Result};
 use crate::filters::Filters;
 use crate::go_json;
-use crate::last_listing::LastListing;
 use crate::sessions::Sessions;
 
 /// The maximum size of a JSON request body, equal to the managers' limit for one gRPC message.
@@ -49,7 +48,6 @@ impl fmt::Display for ApiVersion {
 pub struct Connection {
     pub cluster: Cluster,
     pub sessions: Arc<Sessions>,
-    pub last_listing: Arc<LastListing>,
     /// Counts the connection against the server's limit, even after an HTTP upgrade.
     pub _permit: Arc<OwnedSemaphorePermit>,
 }
@@ -94,10 +92,6 @@ impl ApiCall {
 
     pub fn sessions(&self) -> &Arc<Sessions> {
         &self.connection.sessions
-    }
-
-    pub fn last_listing(&self) -> &LastListing {
-        &self.connection.last_listing
     }
 
     pub fn query_values(&self, name: &'static str) -> impl Iterator<Item = &str> {

@@ -15,7 +15,6 @@ mod from_docker;
 mod go_json;
 mod image_defaults;
 pub mod inspect;
-mod last_listing;
 mod lazy_image;
 mod node_prune;
 mod response;

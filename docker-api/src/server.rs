@@ -62,12 +62,7 @@ impl Server {
     pub fn spawn(&self, stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static, cluster: Cluster) {
         let permit = Arc::clone(&self.connection_permits).try_acquire_owned().ok();
         let sessions = Arc::clone(&self.sessions);
-        let connection = permit.map(|permit| Connection {
-            cluster,
-            sessions,
-            last_listing: Arc::default(),
-            _permit: Arc::new(permit),
-        });
+        let connection = permit.map(|permit| Connection { cluster, sessions, _permit: Arc::new(permit) });
         let mut http = http1::Builder::new();
         http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
         http.title_case_headers(true).keep_alive(connection.is_some());

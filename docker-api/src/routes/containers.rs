@@ -67,7 +67,6 @@ pub async fn list(call: ApiCall) -> Result {
     };
     let (mut containers, networks) =
         tokio::try_join!(Container::list(cluster, wanted), cluster.list_networks())?;
-    call.last_listing().record(cluster.role, &containers);
     for (key, order) in [("before", std::cmp::Ordering::Less), ("since", std::cmp::Ordering::Greater)] {
         for other in filters.values(key).iter().map(String::as_str).chain(call.query_text(key)) {
             let created_at = Container::find(cluster, other).await?.created_at();

@@ -3,6 +3,7 @@
 mod audit;
 mod containers;
 mod event;
+mod late_subscriber;
 #[cfg(test)]
 mod tests;
 
@@ -16,7 +17,7 @@ use swarm_proto::v1::subscribe_events_request::Begin;
 use tonic::Streaming;
 
 use self::audit::Translator;
-use self::containers::{container_events, events_since_listing};
+use self::containers::container_events;
 use self::event::{Event, FILTER_KEYS};
 use crate::call::ApiCall;
 use crate::cluster::Cluster;
@@ -35,14 +36,13 @@ pub async fn subscribe(call: ApiCall) -> Result {
         return Err(Error::invalid(format!("`since` time ({since}) cannot be after `until` time ({until})")));
     }
     let wants_history = since.is_some() || until.is_some();
-    let listed = call.last_listing().take().filter(|_| !wants_history);
     let watch = Watch::open(&cluster, "").await?;
     let stored = read_audit_log(&cluster, (!wants_history).then_some(Begin::Newest(1))).await?;
     let last = stored.last().and_then(|event| event.at);
     let mut translator = Translator::new(cluster.clone(), watch.containers.values());
     let mut history = if wants_history { translator.replay(&stored) } else { Vec::new() };
     history.retain(|event| (since.unwrap_or(0)..=until.unwrap_or(u64::MAX)).contains(&event.at_micros));
-    history.extend(listed.iter().flat_map(|listed| events_since_listing(listed, translator.containers())));
+    history.extend(late_subscriber::refresh_event(&call.headers, watch.containers.values()));
     response::stream(JSON_CONTENT_TYPE, |output| async move {
         let mut subscription = Subscription { cluster, output, filters, translator, last };
         subscription.send(history).await;

@@ -51,10 +51,6 @@ impl Translator {
         translator
     }
 
-    pub fn containers(&self) -> &BTreeMap<String, Container> {
-        &self.containers
-    }
-
     pub fn add_standalone(&mut self, service_id: String) {
         self.standalone.insert(service_id);
     }

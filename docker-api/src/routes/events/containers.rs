@@ -1,7 +1,5 @@
 //! Derives events from a change of a container's spec or status.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use swarm_client::ContainerState;
 use swarm_proto::v1;
 
@@ -55,28 +53,6 @@ pub fn container_events(
             [change_events(before, after), run_events(before, after, is_restarting)].concat()
         }
     }
-}
-
-/// Returns the starts, exits and health changes between a listing and the `current` containers.
-///
-/// A listing may omit stopped containers, and always omits standbys, so it does not show other changes reliably.
-pub fn events_since_listing(listed: &[Container], current: &BTreeMap<String, Container>) -> Vec<Event> {
-    let mut tasks = Vec::from_iter(current.values().filter_map(|it| it.task.clone()));
-    v1::Task::remove_standbys(&mut tasks);
-    let listable_tasks = BTreeSet::from_iter(tasks.iter().map(|it| it.id.as_str()));
-    let listed_ids = BTreeSet::from_iter(listed.iter().map(Container::id));
-    let new = current.values().filter(|it| {
-        it.state() == ContainerState::Running
-            && !listed_ids.contains(it.id())
-            && listable_tasks.contains(it.task_id())
-    });
-    let known = listed.iter().map(|it| (Some(it), current.get(it.id())));
-    known
-        .chain(new.map(|it| (None, Some(it))))
-        .map(|(before, after)| ContainerChange { before: before.cloned(), after: after.cloned() })
-        .flat_map(|change| container_events(&change, false))
-        .filter(|event| matches!(event.action.split(':').next(), Some("start" | "die" | "health_status")))
-        .collect()
 }
 
 /// Returns the events of changes that need no new run of the container.

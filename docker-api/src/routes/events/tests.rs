@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use axum::http::header::USER_AGENT;
 use swarm_model::OperatorRole;
 use swarm_proto::v1::{DesiredState, ObjectKind, TaskState};
 
@@ -83,33 +84,21 @@ fn changes_of_a_running_container_give_dockers_events() {
 }
 
 #[test]
-fn a_subscription_gets_the_starts_exits_and_health_changes_since_its_listing() {
-    let (up, down) = (|| running(|_| {}), || ended(TaskState::Failed));
-    let created = running(|task| task.status = None);
-    let healthy = running(|task| task.status.get_or_insert_default().set_health(v1::HealthState::Healthy));
-    let replica = |revision: u64| Container {
-        service: Arc::default(),
-        ..running(|task| {
-            (task.id, task.revision) = (format!("t{revision}"), revision);
-            task.set_desired(DesiredState::Running);
-        })
+fn only_a_late_subscriber_gets_the_latest_start_of_a_running_container_again() {
+    let at = |at: u64, state: TaskState| {
+        running(|task| task.status = Some(v1::TaskStatus { at, state: state.into(), ..Default::default() }))
     };
-    for (listed, current, expected) in [
-        (vec![up()], vec![up()], ""),
-        (vec![down()], vec![down()], ""),
-        (vec![], vec![down()], ""),
-        (vec![down()], vec![], ""),
-        (vec![replica(2)], vec![replica(1), replica(2)], ""),
-        (vec![replica(1)], vec![replica(1), replica(2)], "start"),
-        (vec![], vec![up()], "start"),
-        (vec![created], vec![up()], "start"),
-        (vec![up()], vec![healthy], "health_status: healthy"),
-        (vec![up()], vec![restarted()], "die, start"),
-        (vec![up()], vec![down()], "die"),
-        (vec![up()], vec![], "die"),
-    ] {
-        let translator = Translator::new(cluster(), &current);
-        assert_eq!(describe(events_since_listing(&listed, translator.containers())), expected);
+    let containers = [at(3, TaskState::Failed), at(2, TaskState::Running), at(1, TaskState::Running)];
+    let refresh = |user_agent: Option<&str>, containers: &[Container]| {
+        let headers = user_agent.iter().map(|it| (USER_AGENT, it.parse().unwrap())).collect();
+        late_subscriber::refresh_event(&headers, containers).map(|it| (it.action, it.at_micros))
+    };
+    for traefik in ["Traefik 3.7.1", "Traefik dev", "Traefik/4.0"] {
+        assert_eq!(refresh(Some(traefik), &containers), Some(("start".to_owned(), 2)), "{traefik}");
+        assert_eq!(refresh(Some(traefik), &containers[..1]), None, "{traefik}");
+    }
+    for other in [None, Some(""), Some("Docker-Client/28.2.2 (linux)"), Some("TraefikManager/1.0")] {
+        assert_eq!(refresh(other, &containers), None, "{other:?}");
     }
 }
 

@@ -1,9 +1,6 @@
 //! Tests roles, a task's Docker API socket, and invalid requests.
 
-use std::io::{BufRead, BufReader, Read, Write};
-use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::time::Duration;
 
 use rustix::process::Signal;
 use swarm_test_support::BoundedChild;
@@ -66,29 +63,10 @@ fn a_remote_client_has_its_operators_role() {
     check_bad_requests(&sh.socket());
     check_unsupported_commands(&sh);
     sh.check("swarmctl events --format json", &audit_log);
-    check_events_continue_from_listing(&sh, &socket);
     signal(&server.0, Signal::INT);
     assert!(server.0.wait_bounded().unwrap().success());
     sh.check(&format!("{laptop} docker context show; docker context ls -q"), "default\ndefault");
     cluster.finish();
-}
-
-/// Sends Traefik's requests, and starts a container between them. No later change gives a `start` event.
-fn check_events_continue_from_listing(sh: &Shell, socket: &Path) {
-    let mut stream = UnixStream::connect(socket).unwrap();
-    stream.set_read_timeout(Some(Duration::from_secs(180))).unwrap();
-    let mut response = BufReader::new(stream.try_clone().unwrap());
-    let mut get = |path: &str| write!(stream, "GET {path} HTTP/1.1\r\nHost: docker\r\n\r\n").unwrap();
-    let mut line_with = |text: &str| {
-        response.by_ref().lines().map(|it| it.expect(text)).find(|it| it.contains(text)).expect(text)
-    };
-    sh.ok(&format!("docker create --name late busybox:1 {IDLE}"));
-    get("/containers/json?all=1");
-    line_with("200 OK");
-    sh.ok("docker start late");
-    get("/events");
-    let event = line_with(r#""Action":"start""#);
-    assert!(event.contains(r#""name":"late""#), "{event}");
 }
 
 fn check_bad_requests(socket: &Path) {

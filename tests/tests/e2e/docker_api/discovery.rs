@@ -2,13 +2,18 @@
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
-use std::net::{SocketAddrV4, TcpStream};
+use std::net::{Shutdown, SocketAddrV4, TcpStream};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
 use std::time::Duration;
 
 use swarm_test_support::require_program;
 use swarm_tests::e2e::{Cluster, KillOnDrop, Options, eventually};
 
-use super::{Shell, start, tool};
+use super::{IDLE, Shell, start, tool};
 
 const COMPOSE: &str = "
 name: app
@@ -55,6 +60,7 @@ fn traefik_and_prometheus_discover_tasks() {
     let Some((cluster, sh)) = start(Options { nodes: 2, ..Options::default() }) else { return };
     let compose = COMPOSE.replace("LOADER", if cfg!(target_arch = "x86_64") { "/lib64" } else { "/lib" });
     sh.write("compose.yaml", &compose.replace("TRAEFIK", traefik.canonicalize().unwrap().to_str().unwrap()));
+    check_start_before_subscription(&cluster, &sh, &traefik);
     sh.ok("swarmctl up");
     for replicas in [1, 3, 2] {
         sh.ok(&format!("docker service scale -d app_container={replicas} app_service={replicas}"));
@@ -78,6 +84,74 @@ fn traefik_and_prometheus_discover_tasks() {
         check_prometheus(&cluster, &sh);
     }
     cluster.finish();
+}
+
+/// A socket proxy that holds a request for events back, and sends it on a new connection.
+#[derive(Default)]
+struct SocketProxy {
+    upstream: PathBuf,
+    has_subscription: AtomicBool,
+    may_subscribe: AtomicBool,
+}
+
+impl SocketProxy {
+    fn serve(socket: &Path, upstream: PathBuf) -> Arc<Self> {
+        let listener = UnixListener::bind(socket).unwrap();
+        let proxy = Arc::new(Self { upstream, ..Self::default() });
+        let shared = Arc::clone(&proxy);
+        thread::spawn(move || {
+            for client in listener.incoming().map_while(Result::ok) {
+                let proxy = Arc::clone(&shared);
+                thread::spawn(move || proxy.forward(client));
+            }
+        });
+        proxy
+    }
+
+    /// Traefik's requests have no body, and it sends each in one write.
+    fn forward(&self, mut client: UnixStream) -> std::io::Result<()> {
+        let (mut buffer, mut previous) = ([0; 4096], None::<UnixStream>);
+        loop {
+            let length = client.read(&mut buffer)?;
+            previous.take().map(|it| it.shutdown(Shutdown::Both)).transpose()?;
+            if length == 0 {
+                return Ok(());
+            }
+            if String::from_utf8_lossy(&buffer[..length]).contains("/events") {
+                self.has_subscription.store(true, Ordering::SeqCst);
+                wait_for_flag("the test releases the subscription", &self.may_subscribe);
+            }
+            let mut server = UnixStream::connect(&self.upstream)?;
+            server.write_all(&buffer[..length])?;
+            previous = Some(server.try_clone()?);
+            let mut client = client.try_clone()?;
+            thread::spawn(move || std::io::copy(&mut server, &mut client));
+        }
+    }
+}
+
+fn wait_for_flag(what: &str, flag: &AtomicBool) {
+    eventually(what, || if flag.load(Ordering::SeqCst) { Ok(()) } else { Err("not yet".to_owned()) });
+}
+
+/// Starts a container between Traefik's listing and its subscription. No other container exists to give an event.
+fn check_start_before_subscription(cluster: &Cluster, sh: &Shell, traefik: &Path) {
+    let (socket, address) = (cluster.directory().join("proxy.sock"), cluster.endpoint(1, 9091));
+    let proxy = SocketProxy::serve(&socket, sh.socket());
+    let line = format!(
+        "exec env -u DOCKER_HOST {} --global.checknewversion=false --api.insecure \
+         --entrypoints.traefik.address={address} --providers.docker.endpoint=unix://{}",
+        traefik.display(),
+        socket.display()
+    );
+    let _traefik = KillOnDrop(cluster.network().spawn(1, &mut sh.command(&line)).unwrap());
+    wait_for_flag("Traefik subscribes", &proxy.has_subscription);
+    sh.ok(&format!("docker run -d --name late --expose 80 busybox:1 {IDLE}"));
+    proxy.may_subscribe.store(true, Ordering::SeqCst);
+    eventually("Traefik has a route to the container", || {
+        get(address, "traefik", "/api/http/routers/late@docker").map(drop)
+    });
+    sh.ok("docker rm -f late");
 }
 
 /// Checks Prometheus's Swarm discovery. All targets are dropped after discovery, so that nothing is scraped.
