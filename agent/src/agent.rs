@@ -208,32 +208,14 @@ struct CoreDriver {
 impl CoreDriver {
     async fn run(mut self, stop: CancellationToken, leaving: CancellationToken) {
         self.run_batch(Vec::new());
-        let mut events = Vec::new();
-        loop {
-            let wakeup = self.core.next_wakeup().map(|at| self.clock.to_instant(at));
-            let timer = async {
-                match wakeup {
-                    Some(at) => tokio::time::sleep_until(at.into()).await,
-                    None => pending().await,
-                }
-            };
-            tokio::select! {
-                () = stop.cancelled() => break,
-                received = self.inbox.recv_many(&mut events, MAX_BATCH_EVENTS) => {
-                    assert!(received > 0, "the sessions hold a sender");
-                }
-                Some(query) = self.query_inbox.recv() => {
-                    self.handle_query(query);
-                    continue;
-                }
-                () = timer => {}
-            }
-            self.run_batch(std::mem::take(&mut events));
-        }
+        while stop.run_until_cancelled(self.run_next_batch()).await.is_some() {}
         let is_host_shutdown =
             self.core.pending_shutdown().is_some_and(|shutdown| shutdown.notice == ShutdownNotice::Shutdown);
         if leaving.is_cancelled() || is_host_shutdown {
-            self.sessions.announce_leave().await;
+            self.run_batch(vec![Event::FinalNoticeDue]);
+            while !self.core.is_final_notice_finished() {
+                self.run_next_batch().await;
+            }
         }
         drop(self.sessions);
         // Keep draining the event queue, because container starts in progress would block on sending their results.
@@ -244,6 +226,26 @@ impl CoreDriver {
             () = drain => {}
             () = tokio::time::sleep(limit) => tracing::warn!("timed out waiting for this node's task operations to finish; stopping the agent anyway"),
         }
+    }
+
+    /// Waits for events, a query or the core's next deadline, and handles them. Cancelling the wait loses no event.
+    async fn run_next_batch(&mut self) {
+        let wakeup = self.core.next_wakeup().map(|at| self.clock.to_instant(at));
+        let timer = async {
+            match wakeup {
+                Some(at) => tokio::time::sleep_until(at.into()).await,
+                None => pending().await,
+            }
+        };
+        let mut events = Vec::new();
+        tokio::select! {
+            received = self.inbox.recv_many(&mut events, MAX_BATCH_EVENTS) => {
+                assert!(received > 0, "the sessions hold a sender");
+            }
+            Some(query) = self.query_inbox.recv() => return self.handle_query(query),
+            () = timer => {}
+        }
+        self.run_batch(events);
     }
 
     fn run_batch(&mut self, events: Vec<Event>) {

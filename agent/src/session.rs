@@ -1,5 +1,6 @@
 //! The gRPC stream (session) to a manager. At most one exists, and `AgentCore` decides when to open and close it.
 
+use std::error::Error as _;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +29,6 @@ use crate::task_streams::TaskStreams;
 const MAX_OUTBOUND_MESSAGES: usize = 1_024;
 /// The size limit of a manager's message, enough for the assignments of 1,000 tasks and the routing mesh.
 const MAX_MESSAGE_BYTES: usize = 64 << 20;
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 const USAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// This is below the shortest idle time after which a service sleeps.
 const STREAM_DEMAND_INTERVAL: Duration = Duration::from_millis(500);
@@ -93,15 +93,6 @@ impl Sessions {
                 "send queue is full: the manager is not reading this node's messages".to_owned(),
             );
             self.events.post(Event::SessionClosed { session, reason });
-        }
-    }
-
-    /// Reports that this node stopped all tasks and is leaving. Waits until the manager records it and disconnects.
-    pub async fn announce_leave(&self) {
-        if let Some(OpenSession { outbound, .. }) = &self.current
-            && outbound.try_send((&AgentMessage::Leaving).into()).is_ok()
-        {
-            let _ = tokio::time::timeout(LEAVE_TIMEOUT, outbound.closed()).await;
         }
     }
 
@@ -321,6 +312,8 @@ fn close_reason(manager: &str, status: &Status, managers: &Managers) -> CloseRea
             let leader = status.metadata().get(LEADER_TRAILER).and_then(|leader| leader.to_str().ok());
             CloseReason::NotLeader { leader: leader.filter(|leader| !leader.is_empty()).map(str::to_owned) }
         }
+        // A status that the transport made up for a reset stream has a source.
+        Code::Cancelled if status.source().is_none() => CloseReason::Left,
         _ => CloseReason::Failed(format!("manager {manager}: {}", status.message())),
     }
 }

@@ -6,6 +6,7 @@
 mod backends;
 mod catch_up;
 mod files;
+mod final_notice;
 mod health;
 mod held_exits;
 mod kept_files;
@@ -45,6 +46,7 @@ use crate::task::{TaskEntry, TaskPhase};
 use crate::task_files::ReceivedFiles;
 use crate::timers::{Timer, Timers};
 use backends::BackendPolling;
+use final_notice::FinalNotice;
 use held_exits::HeldExit;
 pub use shutdown::PendingShutdown;
 use tasks::TaskRemoval;
@@ -109,6 +111,7 @@ pub struct AgentCore {
     preview_images: crate::preview_images::PreviewImages,
     /// Set while the node prepares to restart, shut down or leave the cluster.
     shutdown: Option<PendingShutdown>,
+    final_notice: FinalNotice,
     timers: Timers,
     operations: Vec<Operation>,
 }
@@ -161,6 +164,7 @@ impl AgentCore {
             disk_shortage: None,
             preview_images: Default::default(),
             shutdown: None,
+            final_notice: FinalNotice::NotDue,
             timers: Timers::default(),
             operations: Vec::new(),
             config,
@@ -183,6 +187,7 @@ impl AgentCore {
             Event::EngineChanged { engine } => self.update_node_description(*engine, effects),
             Event::ManagersAdded { managers } => self.add_managers(now, managers, effects),
             Event::ShutdownAnnounced { notice } => self.announce_shutdown(now, notice),
+            Event::FinalNoticeDue => self.start_final_notice(now),
             Event::NetworkOpened { result } => self.on_network_opened(now, result),
             Event::MeshProgrammed { result } => self.on_mesh_programmed(now, result, effects),
             Event::NetworksProgrammed { result } => self.on_networks_programmed(now, result, effects),
@@ -278,6 +283,7 @@ impl AgentCore {
         self.report_statuses(now, effects);
         self.report_volumes(effects);
         self.check_shutdown_complete();
+        self.send_final_notice(effects);
     }
 
     fn handle_timer(&mut self, now: Timestamp, timer: Timer, effects: &mut Vec<Effect>) {
@@ -312,6 +318,7 @@ impl AgentCore {
             Timer::OpenNetwork => self.open_network(),
             Timer::CollectGarbage => self.collect_garbage(now),
             Timer::Shutdown => self.on_shutdown_timeout(now),
+            Timer::FinalNotice => self.on_final_notice_timeout(),
         }
     }
 

@@ -51,6 +51,8 @@ pub(crate) struct Dialer {
     redirect_count: u32,
     /// The number of consecutive connection attempts that ended before a manager accepted the registration.
     failures: u32,
+    /// Whether the last session ended because the node is no longer a member of the cluster.
+    is_removed: bool,
     last_session_id: u64,
     jitter: SplitMix64,
     last_error: String,
@@ -84,6 +86,7 @@ impl Dialer {
             failed_leader: None,
             redirect_count: 0,
             failures: 0,
+            is_removed: false,
             last_session_id: 0,
             jitter,
             last_error: String::new(),
@@ -136,10 +139,15 @@ impl Dialer {
         }
         self.failures = 0;
         self.redirect_count = 0;
+        self.is_removed = false;
         self.last_error.clear();
         if !managers.is_empty() {
             self.set_managers(managers);
         }
+    }
+
+    pub fn is_removed(&self) -> bool {
+        self.is_removed
     }
 
     pub fn managers(&self) -> &[String] {
@@ -168,6 +176,7 @@ impl Dialer {
             return None;
         }
         let was_up = self.active_session().is_some();
+        self.is_removed = reason == CloseReason::Removed;
         if let DialerState::Connecting { manager, .. } | DialerState::Open { manager, .. } =
             std::mem::replace(&mut self.state, DialerState::Down)
         {
@@ -192,6 +201,7 @@ impl Dialer {
                 self.last_error = "this node was removed from the cluster".to_owned();
                 Some(now + REMOVED_RETRY_DELAY)
             }
+            CloseReason::Left => Some(self.back_off(now, 1, "this node left the cluster".to_owned())),
             CloseReason::Failed(error) => Some(self.back_off(now, self.manager_count(), error)),
         }
     }

@@ -44,6 +44,8 @@ pub(crate) enum Timer {
     CollectGarbage,
     /// The time for the managers to move tasks, or for the remaining tasks to stop, has expired.
     Shutdown,
+    /// No manager has confirmed the final notice in time.
+    FinalNotice,
 }
 
 #[derive(Debug, Default)]

@@ -189,3 +189,28 @@ async fn a_shutdown_waits_until_containers_have_stopped_and_the_manager_is_notif
     session.close_with(Status::cancelled("noted")).await;
     stopped.await.unwrap();
 }
+
+#[tokio::test]
+async fn a_leaving_agent_sends_its_final_notice_again_after_a_demotion_closed_the_session() {
+    let (mut manager, _node, agent, mut session) = start_registered().await;
+    session.welcome(&[]).await;
+    let shutdown_handle = agent.shutdown_handle();
+    shutdown_handle.announce(Some(ShutdownNotice::Leave));
+    let heartbeat =
+        AgentMessage::Heartbeat { disk_shortage: None, shutdown_notice: Some(ShutdownNotice::Leave) };
+    session.wait_for(&heartbeat).await;
+    let response = ShutdownResponse { is_recorded: true, ..Default::default() };
+    session.send(ManagerMessage::ShutdownResponse(response)).await;
+    assert!(shutdown_handle.wait_until_ready(ShutdownNotice::Leave).await);
+    let left = tokio::spawn(agent.leave());
+    session.wait_for(&AgentMessage::Leaving).await;
+    session.close_with(Status::aborted("the role changed")).await;
+
+    let mut session = manager.session().await;
+    session.registration().await;
+    session.welcome(&[]).await;
+    session.wait_for(&heartbeat).await;
+    session.wait_for(&AgentMessage::Leaving).await;
+    session.close_with(Status::cancelled("noted")).await;
+    left.await.unwrap().unwrap();
+}

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use swarm_agent::ShutdownHandle;
 use swarm_manager::Manager;
-use swarm_model::{NodeId, NodeRole, ShutdownNotice, ShutdownResponse, Timestamp};
+use swarm_model::{NodeId, ShutdownNotice, ShutdownResponse, Timestamp};
 use swarm_proto::v1;
 use swarm_proto::v1::nodes_client::NodesClient;
 use tokio::sync::{oneshot, watch};
@@ -84,7 +84,7 @@ impl Node {
 /// while tasks move, which closes `caller`, the node stays in the cluster. Fails if the node holds service data, the
 /// quorum needs this manager, or no manager responds.
 pub async fn leave(member: LeavingMember, caller: oneshot::Receiver<Infallible>) -> Result<(), Status> {
-    let LeavingMember { node, shutdown, manager, mut role, mut removed_at } = member;
+    let LeavingMember { node, shutdown, manager, mut removed_at } = member;
     if let Some(manager) = &manager {
         check_remaining_quorum(node, manager).await?;
     }
@@ -108,9 +108,6 @@ pub async fn leave(member: LeavingMember, caller: oneshot::Receiver<Infallible>)
     }
     if let Some(manager) = manager.filter(|_| removed_at.borrow().is_none()) {
         demote_self(node, &manager).await?;
-        // The demotion disconnects the agent. Wait until it reconnects, so that it can send its final message.
-        let is_worker = role.wait_for(|role| *role == Some(NodeRole::Worker));
-        let _ = tokio::time::timeout(RESPONSE_TIMEOUT, is_worker).await;
     }
     guard.0 = None;
     Ok(())
@@ -127,17 +124,14 @@ pub struct LeavingMember {
     node: NodeId,
     shutdown: ShutdownHandle,
     manager: Option<Arc<Manager>>,
-    /// The role that the managers assign to the node.
-    role: watch::Receiver<Option<NodeRole>>,
     removed_at: watch::Receiver<Option<Timestamp>>,
 }
 
 impl LeavingMember {
     pub fn new(member: &Membership) -> Self {
         let node = member.credentials().identity().node;
-        let (role, removed_at) = (member.managers().watch_role(), member.managers().removed_at());
-        let shutdown = member.shutdown_handle();
-        Self { node, shutdown, manager: member.manager().cloned(), role, removed_at }
+        let (shutdown, removed_at) = (member.shutdown_handle(), member.managers().removed_at());
+        Self { node, shutdown, manager: member.manager().cloned(), removed_at }
     }
 }
 

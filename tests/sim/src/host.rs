@@ -181,6 +181,9 @@ impl World {
         if let Some(stream) = stream {
             self.queue_to_manager(stream, ToManager::Closed);
         }
+        if self.hosts[host].is_shutting_down {
+            self.schedule_switch_off(host);
+        }
     }
 
     /// Cuts the host's power, without notifying any other node.

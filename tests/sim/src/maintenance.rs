@@ -6,14 +6,13 @@ use std::time::Duration;
 use swarm_agent_core as agent;
 use swarm_manager_core::api::RemoveNode;
 use swarm_manager_core::interface::Event;
-use swarm_model::{AgentMessage, DowntimeCause, NodeRole, ShutdownNotice};
+use swarm_model::{DowntimeCause, NodeRole, ShutdownNotice};
 
 use super::mutation::Mutation;
 use super::rng::SimRng;
-use super::streams::ToManager;
 use super::world::{SimEvent, World};
 
-/// The time from the agent's final message until the machine powers off.
+/// The time from the agent's exit until the machine powers off.
 const POWER_OFF_DELAY: Duration = Duration::from_millis(50);
 
 impl World {
@@ -55,12 +54,16 @@ impl World {
     pub fn advance_shutdown(&mut self, host: usize) {
         let Some(agent) = &self.hosts[host].agent else { return };
         let Some(shutdown) = agent.core.pending_shutdown().cloned() else { return };
+        let is_finished = agent.core.is_final_notice_finished();
         let response = shutdown.response.unwrap_or_default();
         if !response.data_slots.is_empty() {
             return self.set_shutdown_notice(host, None);
         }
         // From now on, the agent may stop tasks without an instruction from the managers.
         self.hosts[host].was_disrupted |= shutdown.is_stopping_tasks;
+        if is_finished {
+            return self.stop_agent(host);
+        }
         if !shutdown.is_complete || self.hosts[host].is_shutting_down {
             return;
         }
@@ -78,11 +81,14 @@ impl World {
             ShutdownNotice::Shutdown | ShutdownNotice::Leave => {
                 self.hosts[host].is_shutting_down = true;
                 self.hosts[host].has_left = shutdown.notice == ShutdownNotice::Leave;
-                self.send_to_manager(host, ToManager::Message(AgentMessage::Leaving));
-                let boot = self.hosts[host].boot;
-                self.schedule(POWER_OFF_DELAY, SimEvent::SwitchOff { host, boot });
+                self.notify_agent(host, self.hosts[host].incarnation, agent::Event::FinalNoticeDue);
             }
         }
+    }
+
+    pub fn schedule_switch_off(&mut self, host: usize) {
+        let boot = self.hosts[host].boot;
+        self.schedule(POWER_OFF_DELAY, SimEvent::SwitchOff { host, boot });
     }
 
     pub fn switch_off(&mut self, host: usize, boot: u32) {
@@ -133,5 +139,49 @@ impl World {
             matches!(it.cause, DowntimeCause::HostUnresponsive | DowntimeCause::AgentUnresponsive)
         });
         self.send_command(RemoveNode { node: node.to_string(), force: is_manager || is_unresponsive });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::mutation_scripts;
+
+    const HOST: usize = 3;
+
+    /// Lets a worker leave, and applies `fault` shortly after its final notice is due. The seed sets the delay.
+    fn leave_during(world: &mut World, fault: fn(&mut World)) -> Option<()> {
+        world.form_cluster();
+        world.announce_shutdown(HOST, ShutdownNotice::Leave);
+        world.step_until(|world| world.hosts[HOST].has_left)?;
+        let delay = Duration::from_micros((world.seed % 8) * 250);
+        world.run_for(delay);
+        fault(world);
+        world.step_until(|world| world.hosts[HOST].agent.is_none())?;
+        let node = &world.committed.nodes[&world.hosts[HOST].node];
+        assert_eq!(node.downtime.as_ref().map(|it| it.cause), Some(DowntimeCause::Left));
+        Some(())
+    }
+
+    fn reset_session(world: &mut World) {
+        if let Some(stream) = world.hosts[HOST].agent.as_ref().and_then(|agent| agent.stream) {
+            world.break_stream(stream);
+        }
+    }
+
+    fn crash_leader(world: &mut World) {
+        world.crash_manager(world.leader().expect("a leader"));
+    }
+
+    #[test]
+    fn the_managers_have_recorded_a_leave_when_the_agent_exits() {
+        let scripts: [mutation_scripts::Script; 2] =
+            [|world| leave_during(world, reset_session), |world| leave_during(world, crash_leader)];
+        for script in scripts {
+            for seed in 0..16 {
+                let result = mutation_scripts::run(script, seed, None);
+                assert!(result.violation.is_none(), "seed {seed}: {:?}", result.violation);
+            }
+        }
     }
 }

@@ -412,11 +412,11 @@ impl World {
                 agent::CloseReason::NotLeader { leader }
             }
             CloseReason::Removed { .. } => agent::CloseReason::Removed,
+            CloseReason::Left(_) => agent::CloseReason::Left,
             CloseReason::UnknownNode(_)
             | CloseReason::Superseded(_)
             | CloseReason::RoleChanged(_)
             | CloseReason::HeartbeatTimeout(_)
-            | CloseReason::Left(_)
             | CloseReason::Claim(_)
             | CloseReason::Stopped => agent::CloseReason::Failed(reason.to_string()),
         };

@@ -81,7 +81,7 @@ impl World {
     }
 
     /// Stops directly after the event that makes `condition` true.
-    fn step_until(&mut self, condition: impl Fn(&Self) -> bool) -> Option<()> {
+    pub fn step_until(&mut self, condition: impl Fn(&Self) -> bool) -> Option<()> {
         let end = self.now + STEP_TIMEOUT;
         while !condition(self) {
             let event = self.next_event(end)?;

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use swarm_model::{AgentMessage, DesiredState, RestartCondition, TaskId, TaskState, TaskStatus, Timestamp};
+use swarm_model::{DesiredState, RestartCondition, TaskId, TaskState, TaskStatus, Timestamp};
 
 use super::AgentCore;
 use super::restart::RESTART_RETRY_INTERVAL;
@@ -97,9 +97,7 @@ impl AgentCore {
     /// session's timeout, which many exits would otherwise trigger.
     pub(super) fn send_extra_heartbeat(&self, effects: &mut Vec<Effect>) {
         if let Some(session) = self.dialer.active_session().filter(|_| !self.held_exits.is_empty()) {
-            let message =
-                AgentMessage::Heartbeat { disk_shortage: self.disk_shortage.clone(), shutdown_notice: None };
-            effects.push(Effect::Send { session, message });
+            effects.push(Effect::Send { session, message: self.heartbeat() });
         }
     }
 

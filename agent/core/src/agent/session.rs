@@ -71,6 +71,7 @@ impl AgentCore {
             (false, true) => tracing::debug!(?reason, "cannot connect to the manager"),
             (_, false) => {}
         }
+        let settles_final_notice = self.settles_final_notice(session, &reason);
         if let Some(retry_at) = self.dialer.record_closed(now, session, reason) {
             self.timers.clear(Timer::WelcomeTimeout);
             self.timers.clear(Timer::Heartbeat);
@@ -79,6 +80,9 @@ impl AgentCore {
             if was_up {
                 self.timers.set(Timer::ProbeHosts, now);
                 self.set_shutdown_deadline(now);
+            }
+            if settles_final_notice {
+                self.finish_final_notice();
             }
         }
     }
@@ -126,14 +130,16 @@ impl AgentCore {
     pub(super) fn send_heartbeat(&mut self, now: Timestamp, effects: &mut Vec<Effect>) {
         let Some(session) = self.dialer.active_session() else { return };
         if self.manager_timeout.count_heartbeat(now, self.heartbeat_interval) {
-            let disk_shortage = self.disk_shortage.clone();
-            let notice = self.shutdown.as_ref().map(|shutdown| shutdown.notice);
-            let message = AgentMessage::Heartbeat { disk_shortage, shutdown_notice: notice };
-            effects.push(Effect::Send { session, message });
+            effects.push(Effect::Send { session, message: self.heartbeat() });
             self.timers.set(Timer::Heartbeat, now + self.heartbeat_interval);
         } else {
             self.disconnect(now, "the manager is not responding".to_owned(), effects);
         }
+    }
+
+    pub(super) fn heartbeat(&self) -> AgentMessage {
+        let shutdown_notice = self.shutdown.as_ref().map(|shutdown| shutdown.notice);
+        AgentMessage::Heartbeat { disk_shortage: self.disk_shortage.clone(), shutdown_notice }
     }
 
     pub(super) fn on_session_message(

@@ -1,6 +1,7 @@
 //! Scenario tests written as text. A line that starts with `>` is an event, and the lines after it are its effects.
 
 mod bursts;
+mod final_notice;
 mod health;
 mod live_changes;
 mod managers;

@@ -51,6 +51,9 @@ pub enum Event {
     ShutdownAnnounced {
         notice: Option<ShutdownNotice>,
     },
+    /// The node leaves the cluster now, or its host is about to power off. The I/O layer stops the agent once
+    /// [`crate::AgentCore::is_final_notice_finished`] is true.
+    FinalNoticeDue,
 
     /// The result of [`Operation::OpenNetwork`]. Like all errors in events, the text is for the operator, cause first.
     NetworkOpened {
@@ -218,6 +221,8 @@ pub enum CloseReason {
     },
     /// The node is no longer a member of the cluster.
     Removed,
+    /// The leader has recorded the agent's final notice.
+    Left,
     /// A connection, certificate or protocol error, as a text for the operator.
     Failed(String),
 }

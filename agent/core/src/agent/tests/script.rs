@@ -89,6 +89,7 @@ impl ScenarioRunner {
     pub fn run(&mut self, line: &str) -> Vec<String> {
         let words: Vec<&str> = line.split_whitespace().collect();
         let mut effects = Vec::new();
+        let was_finished = self.core.is_final_notice_finished();
         match words.as_slice() {
             ["begin"] => assert!(std::mem::take(&mut self.is_fresh)),
             ["wait", millis] => self.now = self.now + Duration::from_millis(millis.parse().unwrap()),
@@ -122,6 +123,9 @@ impl ScenarioRunner {
         let may_exit = self.core.pending_shutdown().is_some_and(|shutdown| shutdown.is_complete);
         if std::mem::replace(&mut self.may_exit, may_exit) != may_exit {
             lines.push(if may_exit { "may go" } else { "stays" }.to_owned());
+        }
+        if self.core.is_final_notice_finished() && !was_finished {
+            lines.push("may stop".to_owned());
         }
         lines
     }

@@ -18,11 +18,12 @@ pub(super) fn parse_event(session: SessionId, words: &[&str]) -> Event {
     let message = |message| Event::SessionMessage { session, message };
     match words {
         ["open"] => Event::SessionOpened { session },
-        ["closed"] => Event::SessionClosed { session, reason: CloseReason::Failed("lost".to_owned()) },
+        ["closed", reason @ ..] => Event::SessionClosed { session, reason: close_reason(reason) },
         ["not-leader", leader] => {
             let leader = Some((*leader).to_owned());
             Event::SessionClosed { session, reason: CloseReason::NotLeader { leader } }
         }
+        ["final-notice"] => Event::FinalNoticeDue,
         ["welcome"] => message(welcome(CLUSTER)),
         ["welcome-of-another-cluster"] => message(welcome(ClusterId::from_u128(9))),
         ["full", to, rest @ ..] => message(assignments(None, to, rest)),
@@ -83,6 +84,15 @@ pub(super) fn parse_event(session: SessionId, words: &[&str]) -> Event {
         ["stop-timeout", t, time] => Event::StopTimeoutSet { task: task(t), timeout: seconds(time) },
         ["progress", t, text @ ..] => Event::Progress { task: task(t), message: text.join(" ") },
         other => network_event(other),
+    }
+}
+
+fn close_reason(words: &[&str]) -> CloseReason {
+    match words {
+        [] => CloseReason::Failed("lost".to_owned()),
+        ["left"] => CloseReason::Left,
+        ["removed"] => CloseReason::Removed,
+        other => panic!("no such close reason: {other:?}"),
     }
 }
 
