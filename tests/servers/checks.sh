@@ -28,6 +28,8 @@ store() { ctl exec shop_db sh -c "echo $1 >/data/row; sync"; }
 
 check_deployment() {
   ctl up
+  # The tasks' interfaces are new, so they still have the settings that udev gave them.
+  { ctl network doctor 2>&1 || true; } | lacks 'out of sync'
   store deployed
   serves row deployed
   for node in 1 2; do

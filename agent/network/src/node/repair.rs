@@ -11,6 +11,13 @@ use crate::OpenError;
 use crate::netlink::{Batch, NetlinkError, link};
 use crate::nft::{SetValue, TABLE, read};
 
+/// The requests that restore the routing entries.
+struct RoutingRepairs {
+    faults: Batch,
+    /// Reverts changes that cut no traffic. They are neither logged nor reported as drift.
+    routine: Batch,
+}
+
 impl NetworkState {
     /// Restores the configuration, continuing after errors, and returns the steps. Must run in the node's namespace.
     pub fn repair(&mut self) -> Result<Vec<String>, OpenError> {
@@ -34,12 +41,7 @@ impl NetworkState {
     pub fn describe_drift(&mut self) -> Result<Vec<String>, OpenError> {
         let links = link::list(&mut self.route_socket)?;
         self.encrypted_link.forget_if_deleted(&links);
-        let entries = self.all_entries(|interface| links.iter().any(|link| link.index == interface));
-        let mut batch = Batch::new();
-        routing_entries::missing_entries(&mut self.route_socket, entries, &links)?
-            .iter()
-            .for_each(|entry| entry.set(&mut batch));
-        let mut drift = batch.actions();
+        let mut drift = self.routing_repairs(&links)?.faults.actions();
         drift.extend(
             self.tasks_without_interface(&links)
                 .iter()
@@ -78,21 +80,26 @@ impl NetworkState {
             links = link::list(&mut self.route_socket)?;
         }
         self.encrypted_link.forget_if_deleted(&links);
+        let RoutingRepairs { faults, routine } = self.routing_repairs(&links)?;
+        restored.extend(faults.actions());
+        self.route_socket.execute(faults)?;
+        self.route_socket.execute(routine)?;
+        Ok(restored)
+    }
+
+    fn routing_repairs(&mut self, links: &[link::Link]) -> Result<RoutingRepairs, NetlinkError> {
         let entries = self.all_entries(|interface| links.iter().any(|link| link.index == interface));
-        // On Debian 13, udev loosens the path filter of each new interface. That cuts no traffic, and needs no warning.
-        let is_routine = |entry: &routing_entries::RoutingEntry| {
-            let routing_entries::RoutingEntry::Interface(mut settings) = *entry else { return false };
+        // On Debian 13, udev loosens the path filter of each new interface.
+        let is_routine = |entry: &RoutingEntry| {
+            let RoutingEntry::Interface(mut settings) = *entry else { return false };
             settings.path_filter = routing_entries::ReversePathFilter::Loose;
             links.iter().any(|link| settings.is_applied_to(link))
         };
-        let (mut batch, mut routine) = (Batch::new(), Batch::new());
-        for entry in routing_entries::missing_entries(&mut self.route_socket, entries, &links)? {
-            entry.set(if is_routine(&entry) { &mut routine } else { &mut batch });
+        let (mut faults, mut routine) = (Batch::new(), Batch::new());
+        for entry in routing_entries::missing_entries(&mut self.route_socket, entries, links)? {
+            entry.set(if is_routine(&entry) { &mut routine } else { &mut faults });
         }
-        restored.extend(batch.actions());
-        self.route_socket.execute(batch)?;
-        self.route_socket.execute(routine)?;
-        Ok(restored)
+        Ok(RoutingRepairs { faults, routine })
     }
 
     fn tasks_without_interface(&self, links: &[link::Link]) -> Vec<String> {

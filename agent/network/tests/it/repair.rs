@@ -104,3 +104,18 @@ fn a_nodes_own_changes_do_not_count_as_repairs() {
         assert_eq!(world.node(1).repair_count(), 1);
     });
 }
+
+/// On Debian 13, udev sets `rp_filter` to 2 on each new interface.
+#[test]
+fn a_loosened_path_filter_is_restored_but_not_reported_as_drift() {
+    with_nodes(1, |world| {
+        let _task = world.start_task(1, 0, "web.1");
+        let filter = "/proc/sys/net/ipv4/conf/$(ip -o link show group 77 | grep -o 'swt[0-9]*')/rp_filter";
+        run_script(world, 1, &format!("grep -qx 1 {filter} && echo 2 > {filter}"));
+        assert_eq!(world.node(1).describe_drift().unwrap(), Vec::<String>::new());
+
+        // Deleting the rule triggers the full check.
+        run_script(world, 1, "ip rule del pref 1000");
+        wait_until("the filter is strict", || world.shell(1, &format!("grep -qx 1 {filter}")) == Some(0));
+    });
+}
