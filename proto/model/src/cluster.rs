@@ -12,7 +12,14 @@ use crate::{ClusterEncryption, ClusterId, DataPort, MAX_CERTIFICATE_LIFE, SpecEr
 /// The newest format of the replicated state that this version reads and writes. Increase it for any action, field or
 /// way of applying an action that an older manager would misread or drop. `manager/core/src/store/format_versions.rs`
 /// lists what each format added.
-pub const STATE_FORMAT: u32 = 16;
+pub const STATE_FORMAT: u32 = 17;
+
+/// The state format of the previous release, the oldest one that this version runs beside. The leader raises older
+/// stored data to this format before it does anything else.
+pub const PREVIOUS_FORMAT: u32 = 16;
+
+/// The version of the release with [`PREVIOUS_FORMAT`].
+pub const PREVIOUS_RELEASE: &str = "0.4.0";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cluster {

@@ -104,7 +104,7 @@ pub use change::{ChangeAction, FieldChange, FieldValue, MAX_CHANGE_BYTES, StackC
 pub use change_detail::ChangeDetail;
 pub use cluster::{
     AlertFormat, AnnouncedProblem, Autolock, Cluster, DockerSettings, JoinSecrets, NodeLossTimeouts,
-    PrivilegeProfile, RootRotation, STATE_FORMAT, Secret,
+    PREVIOUS_FORMAT, PREVIOUS_RELEASE, PrivilegeProfile, RootRotation, STATE_FORMAT, Secret,
 };
 pub use container_options::{AuditValue, ContainerSpec, Reach, SetOption};
 pub use data::{DataOwner, FAILOVER_DELAY, LEASE_DURATION, OnNodeLoss};
