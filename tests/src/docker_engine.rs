@@ -1,4 +1,4 @@
-//! Runs a private `dockerd` for the benchmarks that compare with Docker. They never use the machine's own engine.
+//! Runs a private `dockerd` for tests and benchmarks, which never use the machine's own engine.
 
 use std::fs::{self, File};
 use std::os::fd::OwnedFd;
@@ -11,9 +11,8 @@ use serde_json::json;
 use swarm_test_support::BoundedChild;
 use tempfile::TempDir;
 
-use super::process::output;
-use super::programs::{COMPOSE, IPTABLES};
-use crate::e2e::{Cluster, cgroup_name, eventually, signal, unique_name};
+use crate::e2e::{Cluster, cgroup_name, eventually, output, signal, unique_name};
+use crate::programs::{COMPOSE, IPTABLES};
 
 /// A private `/run` hides the machine's containerd, and holds the engine's network namespaces.
 const START_SCRIPT: &str = r#"mount -t tmpfs run /run && ip link set lo up &&

@@ -32,7 +32,9 @@ pub use image::{Archive, append, busybox_image, demo_image};
 pub use laptop::Laptop;
 pub use leaks::{cgroups_named, container_directories};
 pub use leftovers::{Leftovers, unmount_and_remove};
-pub use process::{KillOnDrop, binary, find_binary, kill, require_root, signal};
+pub use process::{
+    KillOnDrop, binary, children, find_binary, in_netns, kill, output, parent_pid, require_root, signal,
+};
 pub use registry::{Registry, USER};
 pub use routes::{RouteClient, RouteLoad, RouteResponse, proxy_pids, request_burst};
 pub use servers::Servers;

@@ -16,7 +16,7 @@ use swarm_proto::v1::services_client::ServicesClient;
 use tokio::sync::Notify;
 use tonic::transport::Channel;
 
-use crate::bench::operator::{Operator, service_spec};
+use crate::e2e::connect;
 
 /// The label that every write increments.
 const LABEL: &str = "write";
@@ -119,7 +119,9 @@ impl Writer {
         }
         let socket = &self.sockets[self.next_socket % self.sockets.len()];
         self.next_socket += 1;
-        let client = ServicesClient::new(Operator::connect(socket).await?.channel());
+        let channel =
+            connect(socket).await.with_context(|| format!("cannot connect to {}", socket.display()))?;
+        let client = ServicesClient::new(channel);
         self.client = Some(client.clone());
         Ok(client)
     }
@@ -179,5 +181,18 @@ async fn with_call_timeout<T>(
         Err(_) => {
             Err(tonic::Status::deadline_exceeded(format!("no answer for {} s", CALL_TIMEOUT.as_secs())))
         }
+    }
+}
+
+pub fn service_spec(name: &str, image: v1::ImageRef, replicas: u32) -> v1::ServiceSpec {
+    // As PID 1, a program without signal handlers ignores its stop signal. The grace period should not be measured.
+    let container =
+        v1::ContainerSpec { image: Some(image), stop_grace_period: Some(0), ..v1::ContainerSpec::default() };
+    let mode = v1::service_mode::Mode::Replicated(v1::service_mode::Replicated { replicas });
+    v1::ServiceSpec {
+        name: name.to_owned(),
+        mode: Some(v1::ServiceMode { mode: Some(mode) }),
+        task: Some(v1::TaskSpec { container: Some(container), ..v1::TaskSpec::default() }),
+        ..v1::ServiceSpec::default()
     }
 }

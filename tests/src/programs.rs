@@ -1,4 +1,4 @@
-//! Finds the programs that benchmarks need, so that `swarm-bench` can report the missing ones before it starts.
+//! Finds the programs that tests and benchmarks need, so that `swarm-bench` can report the missing ones before it starts.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -6,8 +6,8 @@ use std::process::Command;
 
 use anyhow::{Context, ensure};
 
-use super::host_programs::postgres_directory;
 use crate::e2e::find_binary;
+use crate::host_programs::postgres_directory;
 
 const TOOLS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/tools");
 

@@ -15,8 +15,7 @@ use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 use rustix::process::{getpid, set_child_subreaper};
 
-use crate::bench::process::children;
-use crate::e2e::{Leftovers, kill, unmount_and_remove};
+use crate::e2e::{Leftovers, children, kill, unmount_and_remove};
 
 const CHILD_VARIABLE: &str = "SWARM_TEST_SUPERVISED";
 const KILL_TIMEOUT: Duration = Duration::from_secs(120);

@@ -2,10 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use crate::bench::Report;
-use crate::bench::process::Usage;
-use crate::bench::statistics::rounded;
-use crate::e2e::{self, Cluster};
+use swarm_tests::e2e::{self, Cluster};
+
+use crate::Report;
+use crate::process::Usage;
+use crate::statistics::rounded;
 
 const NODES: u16 = 2;
 const JOBS: u32 = 10;

@@ -7,12 +7,12 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use swarm_tests::e2e::{Cluster, Output};
+use swarm_tests::programs::{BUSYBOX, Program};
 
 use super::Report;
 use super::process::load_average;
-use super::programs::{BUSYBOX, Program};
 use super::statistics::Timings;
-use crate::e2e::{Cluster, Output};
 use database::Database;
 pub use database::Engine;
 use writer::{Writer, check_writes};
@@ -158,4 +158,19 @@ fn restore(original: &Database, copy: &Database, place: &str) -> anyhow::Result<
         ensure!(output.code == 0, "the restore of {source} failed: {}", output.stderr);
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn databases_under_write_load_are_restored_with_all_acknowledged_writes() {
+        let databases = vec![Engine::Postgres, Engine::Mariadb, Engine::Sqlite];
+        let options =
+            Options { rounds: 3, size: 2, pause_rounds: 0, pause_size: 0, transactions: 20, databases };
+        let report = run(&options).unwrap();
+        assert!(report.errors.is_empty(), "{}", report.errors.join("\n"));
+        assert_eq!(report.metrics["restores"], 3);
+    }
 }

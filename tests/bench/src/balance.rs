@@ -13,11 +13,11 @@ use anyhow::{Context, ensure};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
+use swarm_tests::e2e::{Cluster, eventually, kill};
 
 use super::Report;
 use super::process::load_average;
 use super::statistics::{Timings, rounded};
-use crate::e2e::{Cluster, eventually, kill};
 use load::{ClientPath, LoadGenerator};
 use tables::{BackendTable, LeaderView};
 

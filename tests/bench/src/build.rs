@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use swarm_test_support::{BoundedChild, BoundedReader};
+use swarm_tests::docker_engine::DockerEngine;
+use swarm_tests::e2e::{Cluster, busybox_image, output, try_get};
+use swarm_tests::programs::{BUSYBOX, DOCKER, Program};
 
 use super::Report;
-use super::docker_engine::DockerEngine;
-use super::process::{load_average, output, settle};
-use super::programs::{BUSYBOX, DOCKER, Program};
+use super::process::{load_average, settle};
 use super::statistics::Timings;
-use crate::e2e::{Cluster, busybox_image, try_get};
 
 const NODES: u16 = 3;
 const PORT: u16 = 8080;

@@ -3,11 +3,11 @@
 use std::time::Instant;
 
 use anyhow::Context;
+use swarm_tests::e2e::{Browser, Cluster, UiServer};
 
 use super::Report;
 use super::process::load_average;
 use super::statistics::Timings;
-use crate::e2e::{Browser, Cluster, UiServer};
 
 #[derive(Debug, clap::Args)]
 pub struct Options {

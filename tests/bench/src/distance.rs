@@ -3,13 +3,13 @@
 use std::time::{Duration, Instant};
 
 use rand::RngExt;
+use swarm_tests::docker_engine::DockerEngine;
+use swarm_tests::e2e::{Cluster, FarLaptop, append, busybox_image};
+use swarm_tests::programs::{BUSYBOX, COMPOSE, DOCKER, Program};
 
 use super::Report;
-use super::docker_engine::DockerEngine;
 use super::process::load_average;
-use super::programs::{BUSYBOX, COMPOSE, DOCKER, Program};
 use super::statistics::{median, rounded};
-use crate::e2e::{Cluster, FarLaptop, append, busybox_image};
 
 const ROUND_TRIP: Duration = Duration::from_millis(100);
 const PROJECT_SIZES: [u32; 2] = [5, 50];
@@ -145,7 +145,7 @@ impl Run<'_> {
                 (vec![0_u8; (self.options.mib as usize) << 20], tar::Builder::new(Vec::new()));
             rand::rng().fill(&mut data[..]);
             append(&mut layer, "data", &data, 0o644);
-            crate::e2e::Archive { layers: vec![layer.into_inner()?], ..busybox_image("data:1") }
+            swarm_tests::e2e::Archive { layers: vec![layer.into_inner()?], ..busybox_image("data:1") }
                 .write(self.laptop.home());
             Ok(self.time(script, false, ROUND_TRIP))
         };

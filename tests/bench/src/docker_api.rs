@@ -7,12 +7,12 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use swarm_tests::docker_engine::{DockerEngine, connect};
+use swarm_tests::e2e::{Cluster, busybox_image, eventually, output};
 
 use super::Report;
-use super::docker_engine::{DockerEngine, connect};
-use super::process::{load_average, output};
+use super::process::load_average;
 use super::statistics::{Timings, rounded};
-use crate::e2e::{Cluster, busybox_image, eventually};
 
 const IMAGE: &str = "bench/busybox:1";
 const REPLICAS: usize = 10;

@@ -10,6 +10,7 @@ use swarm_proto::v1::begin_task_stream::What;
 use swarm_proto::v1::from_task::Message as TaskReply;
 use swarm_proto::v1::task_streams_client::TaskStreamsClient;
 use swarm_proto::v1::to_task::Message as TaskRequest;
+use swarm_tests::e2e::{Cluster, busybox_image};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
@@ -18,7 +19,6 @@ use tonic::transport::Channel;
 use super::Report;
 use super::process::{Usage, load_average};
 use super::statistics::{Timings, rounded};
-use crate::e2e::{Cluster, busybox_image};
 
 const NODES: u16 = 3;
 const IMAGE: &str = "swarm-bench-busybox:1";

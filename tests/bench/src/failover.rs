@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use swarm_proto::v1;
 use swarm_proto::v1::nodes_client::NodesClient;
+use swarm_tests::e2e::Cluster;
+use swarm_tests::load::{WriteStats, Writer};
 use tokio::runtime::Runtime;
 
 use super::Report;
 use super::operator::Operator;
 use super::statistics::Timings;
-use crate::e2e::Cluster;
-use crate::load::{WriteStats, Writer};
 
 const MANAGERS: u16 = 3;
 /// How long to wait for a new leader, or for a killed manager to return.

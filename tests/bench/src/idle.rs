@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context;
+use swarm_tests::e2e::{self, Cluster, binary, busybox_image};
 
 use super::Report;
 use super::process::{Usage, anonymous_bytes};
 use super::statistics::rounded;
-use crate::e2e::{self, Cluster, binary, busybox_image};
 
 const ROLES: [&str; 2] = ["manager", "agent"];
 

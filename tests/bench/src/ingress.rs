@@ -8,9 +8,10 @@ mod throughput;
 mod updates;
 mod wrk;
 
+use swarm_tests::e2e::{Cluster, RouteClient, demo_image};
+use swarm_tests::programs::{CADDY, CURL, DEMO, NGINX, Program, TRAEFIK, WRK};
+
 use super::Report;
-use super::programs::{CADDY, CURL, DEMO, NGINX, Program, TRAEFIK, WRK};
-use crate::e2e::{Cluster, RouteClient, demo_image};
 
 const IMAGE: &str = "demo:1";
 

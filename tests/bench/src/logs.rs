@@ -14,9 +14,10 @@ use swarm_agent::log_history::{HistoryLimits, LiveTask, LogHistory, Query, Searc
 use swarm_model::{LogSearch, TaskId};
 use swarm_runtime::LogLimits;
 use swarm_runtime::logs::{LinePrefix, Stream, file_path};
+use swarm_tests::e2e::output;
 
 use super::Report;
-use super::process::{load_average, output, peak_memory_bytes};
+use super::process::{load_average, peak_memory_bytes};
 use super::statistics::{Timings, rounded};
 
 const SERVICE: &str = "web";

@@ -1,19 +1,62 @@
 //! `swarm-bench`: runs the benchmarks, one per subcommand. Exits with 1 if a result is wrong.
+//!
+//! Each benchmark is a module, and checks its own results.
+#![forbid(unsafe_code)]
+
+mod ageing;
+mod backup;
+mod balance;
+mod build;
+mod commit;
+mod dashboard;
+mod distance;
+mod docker_api;
+mod exec;
+mod failover;
+mod fleet;
+mod grpc_client;
+mod idle;
+mod ingress;
+mod logs;
+mod managers;
+mod moves;
+mod network;
+mod node_loss;
+mod operator;
+mod outliers;
+mod overview;
+mod peer_distribution;
+mod peers;
+mod placement;
+mod preview;
+mod process;
+mod ready;
+mod rebuild;
+mod report;
+mod scheduler;
+mod secret;
+mod shop;
+mod start;
+mod statistics;
+mod store;
+mod submit;
+mod undo;
+mod up;
+mod visitors;
+mod volume;
+mod wake;
 
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use swarm_runtime::allocator::Allocator;
-use swarm_tests::bench::programs::{
+use swarm_tests::programs::{
     self, BUSYBOX, CURL, DEMO, DOCKER, HAPROXY, IP, NGINX, Program, SWARMCTL, SWARMD,
-};
-use swarm_tests::bench::{
-    ageing, backup, balance, build, commit, dashboard, distance, docker_api, exec, failover, fleet, idle,
-    ingress, logs, moves, network, node_loss, outliers, overview, peer_distribution, placement, preview,
-    ready, rebuild, scheduler, secret, shop, start, store, submit, undo, up, visitors, volume, wake,
 };
 use swarm_tests::supervisor::supervise;
 use tracing_subscriber::EnvFilter;
+
+use report::Report;
 
 /// Measures parts of the system and checks that what they did is right.
 #[derive(Debug, Parser)]

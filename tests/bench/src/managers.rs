@@ -8,11 +8,11 @@ use swarm_model::MANAGER_PORT;
 use swarm_pki::{Credentials, Dialler};
 use swarm_proto::v1;
 use swarm_proto::v1::nodes_client::NodesClient;
+use swarm_tests::e2e::{Cluster, Options};
 
 use super::grpc_client::GrpcConnection;
 use super::operator::Operator;
 use super::process::{self, Usage};
-use crate::e2e::{Cluster, Options};
 
 const LOG_THREAD: &str = "manager-log";
 const SEGMENT_BYTES: u64 = 8 << 20;

@@ -6,12 +6,12 @@ mod database;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use swarm_tests::e2e::{Cluster, busybox_image};
+use swarm_tests::programs::{BUSYBOX, POSTGRES, Program};
 
 use super::Report;
 use super::process::load_average;
-use super::programs::{BUSYBOX, POSTGRES, Program};
 use super::statistics::{Timings, rounded};
-use crate::e2e::{Cluster, busybox_image};
 
 const IMAGE: &str = "swarm-bench-busybox:1";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

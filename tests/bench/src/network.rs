@@ -20,11 +20,11 @@ use swarm_model::embed_in_ipv6;
 use swarm_network::{
     DevNetwork, FirewallSocket, Mesh, NodeNetwork, NodeNetworkConfig, Overlay, Protocol, TargetPort,
 };
+use swarm_tests::e2e::{eventually, in_netns, unique_name};
 
 use super::Report;
-use super::process::{in_netns, load_average};
+use super::process::load_average;
 use super::statistics::{Timings, median, milliseconds, rounded};
-use crate::e2e::{eventually, unique_name};
 
 const NETWORK_NUMBER: u16 = 1;
 const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 10);

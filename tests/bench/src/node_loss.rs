@@ -9,14 +9,14 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use swarm_proto::v1;
 use swarm_proto::v1::nodes_client::NodesClient;
+use swarm_tests::e2e::busybox_image;
+use swarm_tests::load::service_spec;
 
 use super::Report;
 use super::fleet::agents::Fleet;
 use super::managers::Managers;
-use super::operator::service_spec;
 use super::process::load_average;
 use super::statistics::rounded;
-use crate::e2e::busybox_image;
 
 const MANAGERS: u16 = 3;
 const WORKERS: u16 = 3;

@@ -33,7 +33,7 @@ pub struct Service {
 
 impl Operator {
     pub async fn connect(socket: &Path) -> anyhow::Result<Self> {
-        let channel = crate::e2e::connect(socket).await;
+        let channel = swarm_tests::e2e::connect(socket).await;
         let channel = channel.with_context(|| format!("cannot connect to {}", socket.display()))?;
         Ok(Self { channel })
     }
@@ -189,17 +189,4 @@ async fn next_event(watch: &mut Streaming<v1::WatchEvent>) -> anyhow::Result<Eve
         .await
         .context("nothing happens in the cluster")??;
     message.and_then(|message| message.event).context("the watch ended")
-}
-
-pub fn service_spec(name: &str, image: v1::ImageRef, replicas: u32) -> v1::ServiceSpec {
-    // As PID 1, a program without signal handlers ignores its stop signal. The grace period should not be measured.
-    let container =
-        v1::ContainerSpec { image: Some(image), stop_grace_period: Some(0), ..v1::ContainerSpec::default() };
-    let mode = v1::service_mode::Mode::Replicated(v1::service_mode::Replicated { replicas });
-    v1::ServiceSpec {
-        name: name.to_owned(),
-        mode: Some(v1::ServiceMode { mode: Some(mode) }),
-        task: Some(v1::TaskSpec { container: Some(container), ..v1::TaskSpec::default() }),
-        ..v1::ServiceSpec::default()
-    }
 }

@@ -13,13 +13,13 @@ use std::time::Duration;
 
 use anyhow::Context;
 use nix::sched::{CloneFlags, setns};
+use swarm_tests::e2e::{Cluster, RouteClient, demo_image, eventually, proxy_pids};
 
 use self::cases::{Case, Kind};
 use self::client::{Figures, Request};
 use super::Report;
 use super::peers::{self, Peer, RunningPeer};
 use super::statistics::rounded;
-use crate::e2e::{Cluster, RouteClient, demo_image, eventually, proxy_pids};
 
 const OURS: &str = "swarm";
 const FIRST_PEER_PORT: u16 = 8000;

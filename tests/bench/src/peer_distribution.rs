@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use rand::Rng;
+use swarm_tests::e2e::{Arguments, Cluster, Options as ClusterOptions, append, busybox_image};
 
 use super::Report;
 use super::process::load_average;
 use super::statistics::rounded;
-use crate::e2e::{Arguments, Cluster, Options as ClusterOptions, append, busybox_image};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const DISTRIBUTION_TIMEOUT: Duration = Duration::from_mins(5);

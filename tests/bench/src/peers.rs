@@ -9,10 +9,10 @@ use std::process::{Child, Stdio};
 use anyhow::Context;
 use rustix::process::Signal;
 use swarm_test_support::BoundedChild;
+use swarm_tests::e2e::signal;
+use swarm_tests::programs::{CADDY, HAPROXY, NGINX, Program, TRAEFIK};
 
-use crate::bench::process::command_in_namespace;
-use crate::bench::programs::{CADDY, HAPROXY, NGINX, Program, TRAEFIK};
-use crate::e2e::signal;
+use crate::process::command_in_namespace;
 
 pub struct Peer {
     /// The peer's listen port. The network namespace is private, so a fixed port cannot conflict.

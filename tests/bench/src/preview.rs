@@ -4,11 +4,11 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
+use swarm_tests::e2e::{Cluster, RouteClient, container_directories};
 
 use super::Report;
 use super::process::load_average;
 use super::statistics::Timings;
-use crate::e2e::{Cluster, RouteClient, container_directories};
 
 const COMPOSE: &str = "
 name: shop

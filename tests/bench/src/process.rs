@@ -1,16 +1,12 @@
 //! Reads the resource usage of processes from `/proc`.
 
-use std::collections::BTreeSet;
 use std::fs;
-use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
-use nix::sched::{CloneFlags, setns};
+use anyhow::Context;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use swarm_test_support::run_bounded;
 
 const SETTLE_TIME: Duration = Duration::from_millis(300);
 
@@ -74,30 +70,6 @@ pub fn settle() {
     std::thread::sleep(SETTLE_TIME);
 }
 
-pub fn parent_pid(pid: i32) -> anyhow::Result<i32> {
-    let path = format!("/proc/{pid}/status");
-    let status = fs::read_to_string(&path).context(path)?;
-    let parent =
-        status.lines().find_map(|line| line.strip_prefix("PPid:")).context("a process has a parent")?;
-    Ok(parent.trim().parse()?)
-}
-
-pub fn children(parent: u32) -> anyhow::Result<BTreeSet<i32>> {
-    let pids = fs::read_dir("/proc")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    Ok(pids.filter(|pid| parent_pid(*pid).is_ok_and(|it| it.cast_unsigned() == parent)).collect())
-}
-
-/// Runs `work` on a thread in the network namespace `netns`.
-pub fn in_netns<T: Send>(netns: &OwnedFd, work: impl FnOnce() -> T + Send) -> anyhow::Result<T> {
-    std::thread::scope(|scope| {
-        let thread = scope.spawn(|| {
-            setns(netns, CloneFlags::CLONE_NEWNET)?;
-            Ok(work())
-        });
-        thread.join().map_err(|_| anyhow::anyhow!("a thread panicked"))?
-    })
-}
-
 fn status_bytes(pid: u32, field: &str) -> anyhow::Result<u64> {
     let path = format!("/proc/{pid}/status");
     let status = fs::read_to_string(&path).context(path)?;
@@ -127,13 +99,6 @@ pub fn raise_open_file_limit(count: u64) -> anyhow::Result<()> {
             .with_context(|| format!("{count} open files are needed: ulimit -n"))?;
     }
     Ok(())
-}
-
-/// The stdout of a command that must succeed.
-pub fn output(command: &mut Command) -> anyhow::Result<String> {
-    let output = run_bounded(command).with_context(|| format!("cannot run {command:?}"))?;
-    ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// A command that runs `program` in the network namespace of the process `pid`.

@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use swarm_test_support::{BoundedChild, BoundedReader};
+use swarm_tests::docker_engine::DockerEngine;
+use swarm_tests::e2e::{Cluster, busybox_image, eventually, output};
 
 use super::Report;
-use super::docker_engine::DockerEngine;
-use super::process::{output, settle};
-use crate::e2e::{Cluster, busybox_image, eventually};
+use super::process::settle;
 
 const IMAGE: &str = "bench/busybox:1";
 const SERVICE: &str = "swarm-bench-ready";

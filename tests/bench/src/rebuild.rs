@@ -11,14 +11,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use serde_json::{Map, Value, json};
+use swarm_tests::e2e::{self, Cluster, Servers, busybox_image, eventually};
+use swarm_tests::host_programs::{PROGRAM_DIRECTORIES, postgres_directory};
+use swarm_tests::programs::{BUSYBOX, CURL, POSTGRES, Program, RCLONE};
 
 use super::Report;
-use super::host_programs::{PROGRAM_DIRECTORIES, postgres_directory};
-use super::programs::{BUSYBOX, CURL, POSTGRES, Program, RCLONE};
 use super::shop::customers::Customers;
 use super::shop::{LIST_ORDERS, copy_example};
 use super::statistics::rounded;
-use crate::e2e::{self, Cluster, Servers, busybox_image, eventually};
 use bucket::{Bucket, PLACE};
 
 const NODES: u16 = 3;
@@ -176,4 +176,16 @@ fn use_host_programs(cluster: &Cluster) -> anyhow::Result<Value> {
 fn served_certificate(bucket: &Bucket, cluster: &Cluster, node: u16) -> anyhow::Result<String> {
     let address = cluster.address(node);
     bucket.shell(&format!("timeout 20 openssl s_client -connect {address}:443 -servername shop.localhost </dev/null | openssl x509"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[ignore = "long; run tools/test --all long"]
+    fn the_shop_is_rebuilt_from_a_bucket_with_one_command() {
+        let report = run(&Options { base: None, size: 1, orders: 6 }).unwrap();
+        assert_eq!(report.metrics["lost_before_backup"], 0);
+    }
 }

@@ -1,50 +1,4 @@
-//! Benchmarks of `swarm-bench`, one module each. A benchmark checks its own results and fails if they are wrong.
-
-pub mod ageing;
-pub mod backup;
-pub mod balance;
-pub mod build;
-pub mod commit;
-pub mod dashboard;
-pub mod distance;
-pub mod docker_api;
-pub mod docker_engine;
-pub mod exec;
-pub mod failover;
-pub mod fleet;
-mod grpc_client;
-mod host_programs;
-pub mod idle;
-pub mod ingress;
-pub mod logs;
-pub mod moves;
-pub mod network;
-pub mod node_loss;
-pub mod outliers;
-pub mod overview;
-pub mod peer_distribution;
-mod peers;
-pub mod placement;
-pub mod preview;
-pub mod ready;
-pub mod rebuild;
-pub mod scheduler;
-pub mod secret;
-pub mod shop;
-pub mod start;
-pub mod store;
-pub mod submit;
-pub mod undo;
-pub mod up;
-pub mod visitors;
-pub mod volume;
-pub mod wake;
-
-pub mod managers;
-pub mod operator;
-pub mod process;
-pub mod programs;
-pub mod statistics;
+//! The result of a benchmark: a table for people, and metrics for programs.
 
 use std::time::Duration;
 
@@ -52,7 +6,8 @@ use anyhow::Context;
 use comfy_table::{Table, presets};
 use serde_json::{Map, Value};
 
-use statistics::{Timings, rounded};
+use crate::process::load_average;
+use crate::statistics::{Timings, rounded};
 
 #[derive(Debug)]
 pub struct Report {
@@ -75,14 +30,14 @@ impl Report {
     }
 
     /// Adds a row with both medians and their ratio, and the metrics `KEY_s`, `docker_KEY_s` and `KEY_ratio`.
-    fn compare_with_docker(
+    pub fn compare_with_docker(
         &mut self,
         label: &str,
         key: &str,
         ours: &[Duration],
         docker: &[Duration],
     ) -> anyhow::Result<()> {
-        let details = format!("median of {}, load average {}", ours.len(), process::load_average());
+        let details = format!("median of {}, load average {}", ours.len(), load_average());
         let median =
             |times: &[Duration]| Timings::new(times.to_vec()).map(|it| it.median_s()).context("no round");
         let (ours, docker) = (median(ours)?, median(docker)?);

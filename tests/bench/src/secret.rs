@@ -7,11 +7,11 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use swarm_tests::e2e::{Cluster, busybox_image};
 
 use super::Report;
 use super::process::load_average;
 use super::statistics::Timings;
-use crate::e2e::{Cluster, busybox_image};
 
 const NODES: u16 = 3;
 const IMAGE: &str = "swarm-bench-busybox:1";

@@ -11,8 +11,8 @@ use anyhow::{Context, ensure};
 
 use super::Report;
 use super::statistics::{Timings, rounded};
-use crate::e2e::{Cluster, eventually};
 use customers::Customers;
+use swarm_tests::e2e::{Cluster, eventually};
 
 pub(super) const LIST_ORDERS: &str =
     "PGPASSWORD=$(cat /run/secrets/database-password) psql -h /tmp -U shop -Atc 'select article from orders'";
@@ -63,7 +63,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
 }
 
 pub(super) fn copy_example(cluster: &Cluster) -> anyhow::Result<PathBuf> {
-    let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/examples/shop");
+    let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/examples/shop");
     ensure!(
         Command::new("cp").arg("-r").arg(example).arg(cluster.directory()).status()?.success(),
         "no copy"

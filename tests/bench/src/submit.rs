@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use anyhow::Context;
 use swarm_proto::v1;
+use swarm_tests::e2e::{Cluster, busybox_image};
+use swarm_tests::load::service_spec;
 
 use super::Report;
-use super::operator::{Operator, service_spec};
+use super::operator::Operator;
 use super::statistics::Timings;
-use crate::e2e::{Cluster, busybox_image};
 
 const NODES: u16 = 3;
 const IMAGE: &str = "swarm-bench-busybox:1";

@@ -4,10 +4,10 @@ use std::fs;
 use std::time::Instant;
 
 use anyhow::{Context, ensure};
+use swarm_tests::e2e::Cluster;
 
 use super::Report;
 use super::statistics::Timings;
-use crate::e2e::Cluster;
 
 #[derive(Debug, clap::Args)]
 pub struct Options {

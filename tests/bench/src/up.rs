@@ -6,12 +6,12 @@ mod sizes;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use swarm_tests::e2e::{Cluster, busybox_image};
+use swarm_tests::programs::{BUSYBOX, COMPOSE, DOCKER, Program};
 
 use super::Report;
 use super::process::load_average;
-use super::programs::{BUSYBOX, COMPOSE, DOCKER, Program};
 use super::statistics::{Timings, rounded};
-use crate::e2e::{Cluster, busybox_image};
 
 #[derive(Debug, clap::Args)]
 pub struct Options {

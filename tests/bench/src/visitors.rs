@@ -21,11 +21,12 @@ use std::process::Command;
 
 use anyhow::{Context, ensure};
 use clap::ValueEnum;
+use swarm_tests::e2e::output;
+use swarm_tests::programs::{BUSYBOX, POSTGRES, Program};
 
 use self::files::Shape;
 use super::Report;
-use super::process::{load_average, output};
-use super::programs::{BUSYBOX, POSTGRES, Program};
+use super::process::load_average;
 
 /// The containers see only the programs in `/usr`.
 pub const PROGRAMS: [Program; 10] = [

@@ -7,12 +7,12 @@ use std::net::{Ipv4Addr, SocketAddrV4, TcpStream};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, ensure};
+use swarm_tests::docker_engine::DockerEngine;
+use swarm_tests::e2e::{Cluster, RouteClient, demo_image, in_netns, poll_until, request_burst};
 
 use super::Report;
-use super::docker_engine::DockerEngine;
-use super::process::{anonymous_bytes, in_netns, load_average, raise_open_file_limit, settle};
+use super::process::{anonymous_bytes, load_average, raise_open_file_limit, settle};
 use super::statistics::{Timings, milliseconds, rounded};
-use crate::e2e::{Cluster, RouteClient, demo_image, poll_until, request_burst};
 
 const IMAGE: &str = "bench/demo:1";
 const CONTAINER: &str = "swarm-bench-wake";

@@ -4,8 +4,7 @@ use std::fs;
 use std::path::Path;
 
 /// Crates whose top-level modules still form a cycle. Remove a crate when its last cycle is gone.
-const CYCLIC_CRATES: &[&str] =
-    &["proto/model", "pki", "runtime/build", "swarmctl/compose", "tests", "tests/sim"];
+const CYCLIC_CRATES: &[&str] = &["proto/model", "pki", "runtime/build", "swarmctl/compose", "tests/sim"];
 
 /// Large modules whose submodules must not form a cycle either, each with its crate.
 const NESTED_MODULES: &[(&str, &str)] = &[

@@ -1,9 +1,15 @@
-//! Helpers for finding the built programs and signalling a test's processes.
+//! Finds the built programs, and runs, lists and signals a test's processes.
 
+use std::collections::BTreeSet;
+use std::fs;
+use std::os::fd::OwnedFd;
 use std::path::PathBuf;
-use std::process::Child;
+use std::process::{Child, Command};
 
+use anyhow::{Context, ensure};
+use nix::sched::{CloneFlags, setns};
 use rustix::process::{Pid, Signal, kill_process};
+use swarm_test_support::run_bounded;
 
 /// The path of a program that was built with the tests. Panics if the program was not built.
 pub fn binary(name: &str) -> PathBuf {
@@ -48,4 +54,35 @@ impl Drop for KillOnDrop {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
+}
+
+pub fn parent_pid(pid: i32) -> anyhow::Result<i32> {
+    let path = format!("/proc/{pid}/status");
+    let status = fs::read_to_string(&path).context(path)?;
+    let parent =
+        status.lines().find_map(|line| line.strip_prefix("PPid:")).context("a process has a parent")?;
+    Ok(parent.trim().parse()?)
+}
+
+pub fn children(parent: u32) -> anyhow::Result<BTreeSet<i32>> {
+    let pids = fs::read_dir("/proc")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    Ok(pids.filter(|pid| parent_pid(*pid).is_ok_and(|it| it.cast_unsigned() == parent)).collect())
+}
+
+/// Runs `work` on a thread in the network namespace `netns`.
+pub fn in_netns<T: Send>(netns: &OwnedFd, work: impl FnOnce() -> T + Send) -> anyhow::Result<T> {
+    std::thread::scope(|scope| {
+        let thread = scope.spawn(|| {
+            setns(netns, CloneFlags::CLONE_NEWNET)?;
+            Ok(work())
+        });
+        thread.join().map_err(|_| anyhow::anyhow!("a thread panicked"))?
+    })
+}
+
+/// The stdout of a command that must succeed.
+pub fn output(command: &mut Command) -> anyhow::Result<String> {
+    let output = run_bounded(command).with_context(|| format!("cannot run {command:?}"))?;
+    ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

@@ -3,10 +3,9 @@
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 
-use swarm_tests::bench::docker_engine::DockerEngine;
-use swarm_tests::bench::process::output;
+use swarm_tests::docker_engine::DockerEngine;
 use swarm_tests::e2e::{
-    Arguments, Cluster, KillOnDrop, Options, Output, busybox_image, ensure, eventually, get_path,
+    Arguments, Cluster, KillOnDrop, Options, Output, busybox_image, ensure, eventually, get_path, output,
 };
 
 /// The database logs each start in a volume and in a directory, and exits if another instance has the directory.

@@ -8,9 +8,8 @@ use rustix::process::Signal;
 use swarm_model::STATE_FORMAT;
 use swarm_network::DevNetwork;
 use swarm_test_support::BoundedChild;
-use swarm_tests::bench::process::children;
 use swarm_tests::e2e::{
-    KillOnDrop, Output, binary, cgroup_name, cgroups_named, name_prefix, poll_until, signal,
+    KillOnDrop, Output, binary, cgroup_name, cgroups_named, children, name_prefix, poll_until, signal,
 };
 
 #[test]

@@ -8,8 +8,7 @@ use std::time::Duration;
 
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
-use swarm_tests::bench::process::in_netns;
-use swarm_tests::e2e::{Cluster, eventually, kill};
+use swarm_tests::e2e::{Cluster, eventually, in_netns, kill};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const SERVER: &str = "127.0.0.11:53";

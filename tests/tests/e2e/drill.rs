@@ -6,7 +6,6 @@ use std::path::Path;
 use std::process::Stdio;
 
 use swarm_test_support::{BoundedChild, run_bounded};
-use swarm_tests::bench::rebuild;
 use swarm_tests::e2e::{Cluster, Options, busybox_image, demo_image, eventually, try_get};
 
 /// A stack with the same structure as deploy/examples/shop.
@@ -123,11 +122,4 @@ fn a_stack_is_restored_on_new_machines_from_backups_alone() {
     assert_eq!(cluster.ctl_ok("volume backups -q"), "shop_database\nshop_uploads\n");
     up(&cluster, project.path());
     cluster.wait_text(1, "exec shop_cache ls /site", 0, "page");
-}
-
-#[test]
-#[ignore = "long; run tools/test --all long"]
-fn the_shop_is_rebuilt_from_a_bucket_with_one_command() {
-    let report = rebuild::run(&rebuild::Options { base: None, size: 1, orders: 6 }).unwrap();
-    assert_eq!(report.metrics["lost_before_backup"], 0);
 }

@@ -17,7 +17,6 @@ mod compose_notes;
 mod container_processes;
 mod crashes;
 mod data_model;
-mod database_backups;
 mod dev;
 mod devices;
 mod disk;

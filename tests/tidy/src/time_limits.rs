@@ -3,7 +3,7 @@
 //! The check reads source text. It does not find a duration that is stored in a variable before it is compared.
 
 /// Benchmarks run on an idle machine, and the chaos tests check a documented time limit.
-const EXEMPT: &[&str] = &["tests/src/bench", "tests/src/chaos"];
+const EXEMPT: &[&str] = &["tests/bench", "tests/src/chaos"];
 
 /// The line numbers of assertions that contain `elapsed() <`, with or without a conversion such as `as_secs()`.
 fn upper_bounds(source: &str) -> Vec<usize> {

@@ -1,10 +1,9 @@
 //! Runs PostgreSQL, MariaDB or SQLite as a service, from the programs that are installed on this machine.
 
 use anyhow::{Context, bail, ensure};
-
-use crate::bench::host_programs::{PROGRAM_DIRECTORIES, bind_mount_flags};
-use crate::bench::programs::{POSTGRES, Program};
-use crate::e2e::{Cluster, Output, ensure, eventually};
+use swarm_tests::e2e::{Cluster, Output, ensure, eventually};
+use swarm_tests::host_programs::{PROGRAM_DIRECTORIES, bind_mount_flags};
+use swarm_tests::programs::{POSTGRES, Program};
 
 /// The servers do not run as root. The busybox image has a user with this ID.
 const AS_USER: &str = "/usr/bin/setpriv --reuid 1000 --regid 1000 --clear-groups";

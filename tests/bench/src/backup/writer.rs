@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, ensure};
 use swarm_test_support::{BoundedReader, SetOnDrop};
+use swarm_tests::e2e::KillOnDrop;
 
 use super::database::Database;
-use crate::e2e::KillOnDrop;
 
 const ITEMS_PER_MIB: usize = 1024;
 /// With this payload, a row and its index entries take about 1 KiB.

@@ -10,8 +10,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use anyhow::ensure;
-
-use crate::bench::process::in_netns;
+use swarm_tests::e2e::in_netns;
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// The delay between a client's requests. With it, twelve clients leave most of two cores to the cluster.

@@ -17,10 +17,9 @@ use parking_lot::Mutex;
 use swarm_proto::v1;
 use swarm_proto::v1::watch_client::WatchClient;
 use swarm_proto::v1::watch_event::Event;
+use swarm_tests::e2e::{Cluster, in_netns};
 
-use crate::bench::operator::Operator;
-use crate::bench::process::in_netns;
-use crate::e2e::Cluster;
+use crate::operator::Operator;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);

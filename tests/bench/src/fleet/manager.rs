@@ -9,11 +9,10 @@ use anyhow::{Context, ensure};
 use swarm_manager::{BootstrapOptions, Manager, ManagerConfig};
 use swarm_model::{Availability, DataPort};
 use swarm_network::NodeNetworkConfig;
+use swarm_tests::e2e::KillOnDrop;
 use tokio::net::{TcpListener, UnixListener};
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::transport::Server;
-
-use crate::e2e::KillOnDrop;
 
 /// The hidden subcommand that runs the manager.
 const SUBCOMMAND: &str = "fleet-manager";

@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use swarm_proto::v1;
+use swarm_tests::e2e::get_path;
+use swarm_tests::load::service_spec;
 
 use super::start_fleet;
-use crate::bench::Report;
-use crate::bench::operator::service_spec;
-use crate::bench::statistics::{Timings, milliseconds};
-use crate::e2e::get_path;
+use crate::Report;
+use crate::statistics::{Timings, milliseconds};
 
 const SCRAPES: usize = 50;
 

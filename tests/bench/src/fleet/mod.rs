@@ -13,11 +13,12 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use swarm_proto::v1;
+use swarm_tests::load::service_spec;
+use swarm_tests::programs::{Program, SWARMCTL, SWARMD};
 
 use super::Report;
-use super::operator::{Operator, service_spec};
+use super::operator::Operator;
 use super::process::{self, Usage};
-use super::programs::{Program, SWARMCTL, SWARMD};
 use super::statistics::{Timings, rounded};
 use agents::Fleet;
 use manager::ManagerProcess;

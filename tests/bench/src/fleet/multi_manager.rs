@@ -6,15 +6,16 @@
 use std::time::{Duration, Instant};
 
 use swarm_proto::v1;
+use swarm_tests::load::service_spec;
 use tokio::runtime::Runtime;
 
 use super::agents::Fleet;
 use super::{Options, check_distribution};
-use crate::bench::Report;
-use crate::bench::managers::Managers;
-use crate::bench::operator::{Service, service_spec};
-use crate::bench::process::{Usage, load_average, peak_memory_bytes};
-use crate::bench::statistics::rounded;
+use crate::Report;
+use crate::managers::Managers;
+use crate::operator::Service;
+use crate::process::{Usage, load_average, peak_memory_bytes};
+use crate::statistics::rounded;
 
 /// The duration of one phase, and the CPU time that the leader, the followers and the agents used during it.
 struct Phase {

@@ -7,13 +7,14 @@ use futures_util::future::try_join_all;
 use swarm_proto::v1;
 use swarm_proto::v1::networks_client::NetworksClient;
 use swarm_proto::v1::overview_client::OverviewClient;
+use swarm_tests::load::service_spec;
 use tokio::time::{Instant, interval_at, sleep};
 
 use super::start_fleet;
-use crate::bench::Report;
-use crate::bench::operator::{Operator, service_spec};
-use crate::bench::process::Usage;
-use crate::bench::statistics::{milliseconds, rounded};
+use crate::Report;
+use crate::operator::Operator;
+use crate::process::Usage;
+use crate::statistics::{milliseconds, rounded};
 
 const SECOND: Duration = Duration::from_secs(1);
 /// The time for the manager to checkpoint the new objects and release their memory.

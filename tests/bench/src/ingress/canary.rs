@@ -4,10 +4,11 @@
 
 use std::time::Instant;
 
+use swarm_tests::e2e::{Cluster, RouteLoad, eventually};
+
 use super::{IMAGE, ready_client, start_cluster};
-use crate::bench::Report;
-use crate::bench::statistics::rounded;
-use crate::e2e::{Cluster, RouteLoad, eventually};
+use crate::Report;
+use crate::statistics::rounded;
 
 const FLAGS: &str = "--replicas 2 --stop-signal KILL --canary steps=5:25:50,interval=1s,promote=auto";
 /// The number of services that are updated to good versions concurrently, which shortens the run.

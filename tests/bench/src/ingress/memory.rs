@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use anyhow::Context;
+use swarm_tests::e2e::{eventually, proxy_pids};
 
 use super::{IMAGE, ready_client, start_cluster};
-use crate::bench::Report;
-use crate::bench::statistics::rounded;
-use crate::e2e::{eventually, proxy_pids};
+use crate::Report;
+use crate::statistics::rounded;
 
 const IDLE_TIME: Duration = Duration::from_secs(3);
 

@@ -8,14 +8,14 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use swarm_tests::e2e::{Cluster, RouteClient, eventually, proxy_pids};
 
 use super::wrk::{CONNECTIONS, DOMAIN, Target, Wrk};
 use super::{IMAGE, Options, start_cluster};
-use crate::bench::Report;
-use crate::bench::peers;
-use crate::bench::process::load_average;
-use crate::bench::statistics::{median, rounded};
-use crate::e2e::{Cluster, RouteClient, eventually, proxy_pids};
+use crate::Report;
+use crate::peers;
+use crate::process::load_average;
+use crate::statistics::{median, rounded};
 
 const HTTPS_PORT: u16 = 443;
 const FEW_ROUTES: usize = 10;

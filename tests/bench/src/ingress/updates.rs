@@ -4,11 +4,10 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::Context;
+use swarm_tests::e2e::{Cluster, RouteLoad, binary, eventually, output, proxy_pids};
 
 use super::{IMAGE, ready_client, start_cluster};
-use crate::bench::Report;
-use crate::bench::process::output;
-use crate::e2e::{Cluster, RouteLoad, binary, eventually, proxy_pids};
+use crate::Report;
 
 const HOST: &str = "shop.test";
 const NODES: [u16; 2] = [1, 2];

@@ -3,8 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
+use swarm_tests::e2e::output;
 
-use crate::bench::process::{command_in_namespace, output};
+use crate::process::command_in_namespace;
 
 pub const CONNECTIONS: usize = 32;
 /// The hosts are `r0.bench.test`, `r1.bench.test` and so on.

@@ -8,10 +8,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, ensure};
+use swarm_tests::e2e::Cluster;
+use swarm_tests::host_programs::{PROGRAM_DIRECTORIES, bind_mount_flags, postgres_directory};
 
 use super::{Downtimes, IMAGE, Options, move_volume, wait_until};
-use crate::bench::host_programs::{PROGRAM_DIRECTORIES, bind_mount_flags, postgres_directory};
-use crate::e2e::Cluster;
 
 /// The data size that pgbench generates per unit of its scale factor.
 const SCALE_MIB: u64 = 15;

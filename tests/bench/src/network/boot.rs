@@ -7,9 +7,9 @@ use std::time::Instant;
 use swarm_network::{DevNetwork, NodeNetwork, Overlay};
 
 use super::{Options, gateway_address, open_node};
-use crate::bench::Report;
-use crate::bench::process::raise_open_file_limit;
-use crate::bench::statistics::milliseconds;
+use crate::Report;
+use crate::process::raise_open_file_limit;
+use crate::statistics::milliseconds;
 
 const NODE: u16 = 3;
 /// The number of tasks per network on this node. Another node has the same number.

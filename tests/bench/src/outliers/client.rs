@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
-use crate::bench::statistics::{Timings, rounded};
+use crate::statistics::{Timings, rounded};
 
 pub const SETTLE_SECONDS: u32 = 5;
 const TIMEOUT: Duration = Duration::from_secs(2);

@@ -12,7 +12,7 @@ use swarm_model::{
 };
 
 use super::replay::{Placer, Step, Workload};
-use crate::bench::store::apply::{MemoryManager, manager_with_nodes, service};
+use crate::store::apply::{MemoryManager, manager_with_nodes, service};
 
 /// The leader searches for moves this often.
 const PASS_INTERVAL: Duration = Duration::from_secs(2);

@@ -7,10 +7,9 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use swarm_tests::e2e::{KillOnDrop, eventually};
+use swarm_tests::programs::RCLONE;
 use tempfile::TempDir;
-
-use crate::bench::programs::RCLONE;
-use crate::e2e::{KillOnDrop, eventually};
 
 pub const PLACE: &str = "s3://bucket/backups";
 /// Fetches the newest backup of each name and all layers, and unpacks them as the manual describes.

@@ -9,8 +9,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-
-use crate::e2e::{Cluster, eventually};
+use swarm_tests::e2e::{Cluster, eventually};
 
 const ORDER_INTERVAL: Duration = Duration::from_millis(200);
 

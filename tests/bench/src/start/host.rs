@@ -12,11 +12,10 @@ use nix::sched::{CloneFlags, unshare};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use swarm_network::{FirewallSocket, NodeNetwork, NodeNetworkConfig};
 use swarm_runtime::{Container, ContainerSpec, Network, Outcome, Resources, Runtime, RuntimeConfig};
+use swarm_tests::e2e::{cgroup_name, parent_pid, unique_name};
 use tempfile::TempDir;
 
 use super::leaks;
-use crate::bench::process::parent_pid;
-use crate::e2e::{cgroup_name, unique_name};
 
 const NODE: u16 = 1;
 /// Ethernet's MTU. The namespace has no underlay interface to detect the MTU from.

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
+use swarm_tests::e2e::{cgroup_name, unique_name};
 
 use super::host::{CPU_NANOS, Host, MEMORY_BYTES, PIDS};
-use crate::bench::statistics::Timings;
-use crate::e2e::{cgroup_name, unique_name};
+use crate::statistics::Timings;
 
 /// The same CPU period that this project's containers use.
 const CPU_PERIOD_MICROS: u64 = 100_000;

@@ -10,7 +10,7 @@ use swarm_manager_core::api::{ListImages, PutImage};
 use swarm_manager_core::interface::Config;
 use swarm_model::{Image, NodeId, Platform, Principal, Timestamp};
 
-use crate::bench::statistics::Timings;
+use crate::statistics::Timings;
 
 pub struct WriteTimes {
     pub times: Timings,

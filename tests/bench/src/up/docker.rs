@@ -9,11 +9,11 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
+use swarm_tests::docker_engine::DockerEngine;
+use swarm_tests::e2e::{Cluster, busybox_image, eventually, output};
 
-use crate::bench::Report;
-use crate::bench::docker_engine::DockerEngine;
-use crate::bench::process::{output, settle};
-use crate::e2e::{Cluster, busybox_image, eventually};
+use crate::Report;
+use crate::process::settle;
 
 const IMAGE: &str = "bench/busybox:1";
 const PROJECT: &str = "swarm-bench-up";

@@ -3,9 +3,9 @@
 use anyhow::{Context, ensure};
 
 use super::Application;
-use crate::bench::Report;
-use crate::bench::process::{load_average, settle};
-use crate::bench::statistics::{Timings, rounded};
+use crate::Report;
+use crate::process::{load_average, settle};
+use crate::statistics::{Timings, rounded};
 
 /// Each deployment gets a new cluster, and the sizes take turns.
 pub(super) fn run(sizes: &[u32], rounds: u32) -> anyhow::Result<Report> {

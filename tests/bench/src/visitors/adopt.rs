@@ -6,15 +6,15 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use serde_json::json;
+use swarm_tests::docker_engine::DockerEngine;
+use swarm_tests::e2e::{self, Cluster, output};
+use swarm_tests::programs::{COMPOSE, DOCKER, Program};
 
 use super::client::{Site, Visit};
 use super::files::{PROGRAM_MOUNT, Release, image_name, images};
-use crate::bench::Report;
-use crate::bench::docker_engine::DockerEngine;
-use crate::bench::process::{load_average, output};
-use crate::bench::programs::{COMPOSE, DOCKER, Program};
-use crate::bench::statistics::rounded;
-use crate::e2e::{self, Cluster};
+use crate::Report;
+use crate::process::load_average;
+use crate::statistics::rounded;
 
 const PORT: u16 = 8000;
 const REQUESTS_PER_SECOND: u32 = 40;

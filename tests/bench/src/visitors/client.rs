@@ -5,8 +5,9 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
+use swarm_tests::e2e::poll_until;
+
 use super::files::Release;
-use crate::e2e::poll_until;
 
 pub const TIMEOUT: Duration = Duration::from_secs(20);
 /// This many requests in a row very likely reach every replica.

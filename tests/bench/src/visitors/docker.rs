@@ -4,6 +4,9 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
 use swarm_test_support::{Missing, skip};
+use swarm_tests::docker_engine::DockerEngine;
+use swarm_tests::e2e::{Arguments, Cluster, Output, in_netns};
+use swarm_tests::programs::{COMPOSE, DOCKER};
 
 use super::Event;
 use super::client::Site;
@@ -12,10 +15,6 @@ use super::hosts::in_parallel;
 use super::observe::observe;
 use super::row::{Outcome, Row, Subject};
 use super::shops::LIST_ORDERS;
-use crate::bench::docker_engine::DockerEngine;
-use crate::bench::process::in_netns;
-use crate::bench::programs::{COMPOSE, DOCKER};
-use crate::e2e::{Arguments, Cluster, Output};
 
 const FIRST_PORT: u16 = 8000;
 

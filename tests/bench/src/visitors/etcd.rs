@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use swarm_tests::e2e::{Cluster, TaskRow};
+
 use super::Event;
 use super::files::{MEMBERS, Release, etcd_compose_file, image_name};
 use super::hosts::{self, NODES, activate_only, drain};
 use super::observe::observe;
 use super::row::{Outcome, Row, Subject};
-use crate::e2e::{Cluster, TaskRow};
 
 const STACK: &str = "kv";
 const DRAINED_NODE: &str = "node-2";

@@ -3,13 +3,13 @@
 use std::net::Ipv4Addr;
 
 use serde_json::json;
+use swarm_tests::e2e::Cluster;
 
 use super::client::Site;
 use super::files::{PROGRAM_MOUNT, Release, add_route, image_name, pooled_application};
 use super::losses::{Losses, SERVERS, inject};
 use super::outage::{VISITOR_TIMEOUT, measure};
 use super::{Event, hosts};
-use crate::e2e::Cluster;
 
 const PATRONI: &str = include_str!("../../../../deploy/examples/patroni/compose.yaml");
 const KEEPALIVED: &str = include_str!("../../../../deploy/examples/keepalived/compose.yaml");

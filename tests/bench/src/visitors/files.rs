@@ -3,10 +3,9 @@
 use std::fmt;
 
 use serde_json::{Value, json};
+use swarm_tests::e2e::{Archive, append, busybox_image};
+use swarm_tests::host_programs::postgres_directory;
 use tar::EntryType;
-
-use crate::bench::host_programs::postgres_directory;
-use crate::e2e::{Archive, append, busybox_image};
 
 pub const MEMBERS: [&str; 3] = ["e1", "e2", "e3"];
 pub const PROGRAM_MOUNT: &str = "/usr:/usr:ro";

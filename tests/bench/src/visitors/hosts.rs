@@ -4,8 +4,9 @@ use std::ops::RangeInclusive;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use swarm_tests::e2e::{self, Cluster, Output, back_off};
+
 use super::client::Site;
-use crate::e2e::{self, Cluster, Output, back_off};
 
 pub const NODES: u16 = 4;
 /// The timeout is shorter than the harness's, so that a stuck deployment still gets its row.

@@ -5,14 +5,14 @@ use std::time::Instant;
 
 use jiff::Timestamp;
 use serde_json::Value;
+use swarm_tests::e2e::{Cluster, poll_until};
 
 use super::client::{Site, Visit};
 use super::files::{self, Release};
 use super::outage::{Outage, VISITOR_TIMEOUT, measure};
 use super::{Event, Options, examples, hosts};
-use crate::bench::Report;
-use crate::bench::statistics::rounded;
-use crate::e2e::{Cluster, poll_until};
+use crate::Report;
+use crate::statistics::rounded;
 
 pub const SERVERS: u16 = 3;
 const STACKS: [&str; 2] = ["plain", "warm"];

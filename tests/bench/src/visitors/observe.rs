@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use serde_json::Value;
+use swarm_tests::e2e::{Cluster, Output};
 
 use super::client::{Site, Visit};
-use crate::e2e::{Cluster, Output};
 
 /// The cluster sees a working site with visitors for this long before each event.
 const WARM_UP: Duration = Duration::from_secs(10);

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::client::{Site, Visit};
-use crate::bench::Report;
+use crate::Report;
 
 pub const VISITOR_TIMEOUT: Duration = Duration::from_secs(60);
 /// A visit that takes longer counts towards the outage.

@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use swarm_tests::e2e::Output;
+
 use super::Event;
 use super::files::{Front, Release, Shape};
 use super::observe::{Observation, Status};
-use crate::e2e::Output;
 
 /// `status` may lag behind the visitors by this many periods.
 const LAG_PERIODS: u32 = 3;

@@ -1,11 +1,12 @@
 //! Runs the events on one stack per shape. The stacks share no service, and go through each event at the same time.
 
+use swarm_tests::e2e::{Cluster, Output};
+
 use super::Event;
 use super::files::{Front, Release, Shape};
 use super::hosts::{self, NODES, activate_only, and_then, drain, in_parallel};
 use super::observe::observe;
 use super::row::{Outcome, Row, Subject};
-use crate::e2e::{Cluster, Output};
 
 pub const LIST_ORDERS: &str = "exec -T db psql -Atc 'table orders'";
 /// The application and nginx start on these nodes, so draining both moves each of their tasks.

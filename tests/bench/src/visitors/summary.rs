@@ -3,8 +3,8 @@
 use super::Event;
 use super::files::Front;
 use super::row::{Row, Subject};
-use crate::bench::Report;
-use crate::bench::statistics::rounded;
+use crate::Report;
+use crate::statistics::rounded;
 
 const MAX_GOOD_FAILED_PERCENT: f64 = 0.1;
 

@@ -3,6 +3,10 @@
 //! No response may contain a foreign name, ID or value that the request did not contain, and nothing foreign may
 //! change. The same gRPC requests must get past the guards for the caller's own stack, which shows that they are valid.
 
+// The manager's own file. A dependency on its crate would rebuild these tests after every change there.
+#[expect(dead_code, reason = "the test reads only the table")]
+#[path = "../../../../manager/src/operations/permissions.rs"]
+mod permissions;
 mod raw_call;
 mod requests;
 
@@ -12,7 +16,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use swarm_manager::{PERMISSIONS, Scoping};
 use swarm_pki::{OperatorDialler, register_operator};
 use swarm_proto::v1;
 use swarm_test_support::BoundedChild;
@@ -22,6 +25,7 @@ use tonic::transport::Channel;
 
 use super::{Shell, start};
 use crate::operators::token;
+use permissions::{PERMISSIONS, Scoping};
 use raw_call::Wait;
 use requests::{Expected, Objects, requests};
 
