@@ -14,13 +14,28 @@ const NESTED_MODULES: &[(&str, &str)] = &[
     ("agent/network", "overlay"),
 ];
 
+/// The directories of the workspace's crates. A member `DIRECTORY/*` stands for each entry of that directory.
+fn members(workspace: &Path) -> anyhow::Result<Vec<String>> {
+    let manifest: toml::Table = fs::read_to_string(workspace.join("Cargo.toml"))?.parse()?;
+    let listed: Vec<String> = manifest["workspace"]["members"].clone().try_into()?;
+    let mut members = Vec::new();
+    for member in listed {
+        if let Some(parent) = member.strip_suffix("/*") {
+            for entry in fs::read_dir(workspace.join(parent))? {
+                members.push(format!("{parent}/{}", entry?.file_name().display()));
+            }
+        } else {
+            members.push(member);
+        }
+    }
+    Ok(members)
+}
+
 #[test]
 fn modules_have_no_cycles_and_no_upward_imports() {
     let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let manifest: toml::Table = fs::read_to_string(workspace.join("Cargo.toml")).unwrap().parse().unwrap();
     let mut failures = Vec::new();
-    for member in manifest["workspace"]["members"].as_array().unwrap() {
-        let member = member.as_str().unwrap();
+    for member in members(&workspace).unwrap().iter().map(String::as_str) {
         let violations = swarm_layers::check(&workspace.join(member)).expect(member);
         let mut messages = violations.layers;
         if !CYCLIC_CRATES.contains(&member) {
