@@ -47,7 +47,7 @@ impl<'a> RealCore<'a> {
         let reports = (1..).zip(self.running.iter().zip(self.sizes)).map(|(number, (running, size))| {
             let measure = |service: usize| TaskMemory {
                 bytes: self.task_bytes.get(service).copied().unwrap_or(0),
-                has_anonymous_volumes: Some(false),
+                has_anonymous_volumes: false,
             };
             let tasks: BTreeMap<_, _> =
                 running.iter().map(|(task, service)| (*task, measure(*service))).collect();

@@ -87,7 +87,6 @@ impl SchedulerRun {
             required_node: None,
             is_global: false,
             starts_first: true,
-            ignores_memory_limit: false,
             tasks: ids,
             generic_resources: &BTreeMap::new(),
         };

@@ -57,7 +57,6 @@ pub fn manager_with_nodes(sizes: &[Resources]) -> anyhow::Result<MemoryManager> 
             statuses: Vec::new(),
             state_format: swarm_model::STATE_FORMAT,
             shutdown_notice: None,
-            reports_unreachable: false,
             machine: None,
         };
         world.handle_event(Event::SessionOpened { session, node, registration });
