@@ -1,5 +1,7 @@
 //! Bind mounts of host paths and project files in Compose stacks.
 
+mod fallback_files;
+
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
@@ -257,4 +259,24 @@ fn a_new_service_waits_for_a_writer_that_exited_while_swarmd_was_down() {
     create_writer(&cluster, "link", "--stop-signal KILL", "echo new >>/data/log");
     cluster.wait_text(1, "exec link cat /data/log", 0, "old new");
     cluster.finish();
+}
+
+#[test]
+fn the_flags_of_a_bind_volume_take_effect() {
+    let app = App::start(1);
+    fs::write(app.host.join("program"), "#!/bin/sh\n").unwrap();
+    fs::set_permissions(app.host.join("program"), fs::Permissions::from_mode(0o755)).unwrap();
+    symlink("program", app.host.join("link")).unwrap();
+    let volume =
+        |flags| format!("{{driver_opts: {{type: none, o: '{flags}', device: {}}}}}", app.host.display());
+    let file = format!(
+        "services: {{web: {{image: 'busybox:1', init: true, volumes: ['plain:/plain', 'noexec:/noexec', 'nolinks:/nolinks']}}}}\n\
+         volumes: {{plain: {}, noexec: {}, nolinks: {}}}",
+        volume("bind"),
+        volume("bind,noexec"),
+        volume("bind,nosymfollow")
+    );
+    app.cluster.ctl_ok(&["up", "--settle=0", "-p", "app", "-f", &app.cluster.write("compose.yaml", file)]);
+    let probe = "for it in plain noexec nolinks; do /$it/program && echo $it runs; cat /$it/link > /dev/null && echo $it links; done; true";
+    assert_eq!(app.shell("web", probe), "plain runs\nplain links\nnoexec links\nnolinks runs\n");
 }

@@ -143,6 +143,30 @@ fn a_release_that_moves_a_used_port_to_localhost_is_rolled_back_without_a_route(
 }
 
 #[test]
+fn a_closed_port_beside_an_open_one_is_a_warning_and_a_time_filter_shows_no_access_log() {
+    let cluster = Cluster::start(1).with_busybox();
+    let release = |debug: &str, warning: &str| {
+        let file = format!(
+            "services: {{web: {{image: 'busybox:1', init: true, command: [sh, -c, '{debug} echo started; {SERVE} 80'], \
+             healthcheck: {{test: 'wget -qO- 127.0.0.1', interval: 1m, start_period: 1m, start_interval: 200ms}}, \
+             ports: ['9229:9229'], x-swarm: {{routes: ['shop.test:80,tls=off', 'admin.test:9000,tls=off']}}}}}}"
+        );
+        cluster
+            .ctl(&["up", "-p", "shop", "-f", &cluster.write("compose.yaml", file)])
+            .assert_exit(0, warning);
+    };
+    release("httpd -p 9229;", "warning: shop_web does not listen on container port 9000");
+    release("", "warning: shop_web does not listen on container port 9229");
+    assert_eq!(RouteClient::http(cluster.address(1), "shop.test").wait("/").trim(), "ok");
+    cluster.wait_stdout("logs --source access --since 1h shop_web", |lines| lines.contains("shop.test"));
+    let all = cluster.ctl_ok("logs shop_web");
+    assert!(all.contains("started"), "{all}");
+    assert_eq!(cluster.ctl_ok("logs --since 1h shop_web"), all);
+    assert_eq!(cluster.ctl_ok("logs --until 0s --tail 1 shop_web"), all);
+    cluster.finish();
+}
+
+#[test]
 fn connections_to_a_published_port_wait_while_its_only_task_is_replaced() {
     let cluster = Cluster::start(2).with_busybox();
     cluster.ctl_ok(&format!("service create --name web -p 8080:80 --stop-signal KILL --update-order stop-first --entrypoint sh busybox:1 -c 'sleep 2; {SERVE} 80'"));

@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Command;
 
 use swarm_test_support::run_bounded;
-use swarm_tests::e2e::{Cluster, Options};
+use swarm_tests::e2e::{Cluster, Options, SmallDisk};
 
 const COMPOSE: &str = "
 x-swarm:
@@ -165,4 +165,34 @@ fn a_verification_fails_if_the_service_keeps_crashing_after_it_listens() {
     let output = cluster.ctl("stack verify late --timeout 16s");
     assert!(output.code != 0 && output.stderr.contains("restoring backup"), "{output:?}");
     cluster.finish();
+}
+
+#[test]
+fn a_backup_succeeds_without_space_for_the_other_volumes() {
+    let cluster = Cluster::start(1).with_busybox();
+    let file = "{services: {web: {image: 'busybox:1', init: true, volumes: ['db:/db', 'media:/media']}}, volumes: {db: , media: }}";
+    cluster.ctl_ok(&["up", "--settle=0", "-p", "shop", "-f", &cluster.write("compose.yaml", file)]);
+    let nas = shell(&cluster, "mkdir nas; realpath nas");
+    let _disk = SmallDisk::tmpfs(nas.as_ref(), "4m").unwrap();
+    let back_up = |message: &str| {
+        cluster.ctl_ok("volume backup shop_db --stop-schedule");
+        cluster
+            .ctl(&format!("volume backup shop_db --to '{nas}' --every 24h --keep 1"))
+            .assert_exit(0, message);
+    };
+    let sets = || cluster.ctl_ok("volume backups shop_db --format {{.Incomplete}}");
+    back_up("");
+    back_up("");
+    assert_eq!(sets(), "false\n");
+
+    // Either volume fits, but not both.
+    cluster.ctl_ok(
+        "exec shop_web sh -c 'for it in db media; do head -c 2500000 /dev/urandom > /$it/file; done'",
+    );
+    back_up("the backup set is incomplete: cannot back up volume shop_media");
+    assert_eq!(sets(), "true\nfalse\n");
+    cluster.ctl_ok("compose -p shop stop -t 0");
+    let restored = cluster.ctl("volume restore --force shop_db");
+    restored.assert_exit(0, "incomplete set");
+    assert!(!restored.stderr.contains("volume restore"), "{restored:?}");
 }

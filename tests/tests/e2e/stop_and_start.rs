@@ -86,6 +86,32 @@ fn kill_signals_pid_1_and_sigkill_leaves_the_service_stopped() {
     shop.0.finish();
 }
 
+#[test]
+fn a_plain_timeout_only_extends_the_grace_period() {
+    let service = |name: &str, grace: &str| {
+        let script =
+            format!("trap \"sleep 2; echo {name} >> /data/saved; exit\" TERM; touch /up; sleep 1d & wait");
+        let health = "{test: 'ls /up', start_period: 1m, start_interval: 100ms}";
+        format!(
+            "{name}: {{image: 'busybox:1', command: [sh, -c, '{script}'], stop_grace_period: {grace}, \
+                 healthcheck: {health}, volumes: ['data:/data']}}"
+        )
+    };
+    let services = [service("kept", "1m"), service("extended", "100ms"), service("killed", "1m")].join(", ");
+    let shop = Project::start(&format!("services: {{{services}}}\nvolumes: {{data: }}"));
+    shop.ok("up");
+    for line in [
+        "stop --timeout 0 kept",
+        "stop --timeout 60 extended",
+        "compose stop --timeout 0 killed",
+        "start kept",
+    ] {
+        shop.ok(line);
+    }
+    assert_eq!(shop.ok("exec kept cat /data/saved"), "kept\nextended\n");
+    shop.0.finish();
+}
+
 /// The application saves its state in the database when it stops.
 const WITH_INIT: &str = "
 name: shop

@@ -31,6 +31,8 @@ fn a_token_works_without_files_through_a_follower_until_it_is_revoked() {
     run(&token, "cluster operator ls").assert_exit(5, "you are ci (deployer)");
     run(&admin, "cluster operator-token").assert_exit(5, "cannot grant access");
     run("", "service ls").assert_exit(64, "is set but empty");
+    Output::of(cluster.ctl_command(1, "node ls").env("SWARMCTL_TOKEN", ""))
+        .assert_exit(0, "runs as the admin of the local socket");
     run(&super::token(&cluster, "ann", "admin", &[]), "service ls").assert_exit(64, "single-use");
     let foreign = format!("SWMAPI-1-{}{}", "1".repeat(50), &token["SWMAPI-1-".len() + 50..]);
     run(&foreign, "service ls").assert_exit(5, "belongs to another cluster");
