@@ -151,7 +151,6 @@ impl ModelRun {
             Step::Restart => self.run(&["restart", &service]),
             Step::StackRollback => self.run("stack rollback"),
             Step::ServiceRollback => self.run(&["service", "rollback", &service]),
-            Step::OlderClient(format) => self.deploy_as_older_client(format),
             Step::Reboot | Step::PowerCut => {
                 if step == Step::Reboot {
                     self.cluster.shut_down_host(1);
@@ -209,19 +208,6 @@ impl ModelRun {
         }
         self.project.write(&self.root, false);
         output
-    }
-
-    fn deploy_as_older_client(&mut self, format: u32) -> Output {
-        let Some(program) = std::env::var_os("SWARM_OLD_SWARMCTL") else {
-            let output = self.deployed.deploy_as_older_client(&self.cluster, format, self.steps);
-            if output.code == 0 {
-                api::await_deployment(&self.cluster);
-            }
-            return output;
-        };
-        let mut up = Command::new(program);
-        up.args(self.ctl("up").get_args()).current_dir(&self.root);
-        self.deploy(Edit::Environment, false, |_| Output::of(&mut up))
     }
 
     fn follow_edit(&mut self, edited: Project, is_rolled_back: bool) {

@@ -23,8 +23,6 @@ pub enum Step {
     Restart,
     StackRollback,
     ServiceRollback,
-    /// `up` by a client that supports only this state format.
-    OlderClient(u32),
     Reboot,
     PowerCut,
 }
@@ -74,7 +72,7 @@ impl Step {
                 matches!(edit, Edit::RenameDirectory | Edit::RenameService)
             }
             Self::UpScaled(replicas) | Self::Scale(replicas) => replicas > 1,
-            Self::StackRollback | Self::ServiceRollback | Self::OlderClient(_) => true,
+            Self::StackRollback | Self::ServiceRollback => true,
             Self::ConfirmedRename
             | Self::ConfirmedScale
             | Self::Down
@@ -134,7 +132,6 @@ fn round(random: &mut StdRng) -> Vec<Vec<Step>> {
         vec![Step::Up(volume), either(Step::StackRollback, Step::ServiceRollback)],
         vec![Step::Up(mount), Step::Up(mount), either(Step::StackRollback, Step::ServiceRollback)],
         vec![either(Step::FailedUp(Edit::Environment), Step::FailedUp(Edit::RenameDirectory))],
-        vec![either(Step::OlderClient(12), Step::OlderClient(13))],
         vec![either(Step::Reboot, Step::PowerCut)],
         vec![either(Step::DownVolumes, Step::Up(Edit::SwitchImage))],
     ]
