@@ -182,24 +182,6 @@ pub(crate) fn expect_no_disruption(
     clients: &Clients,
     action: impl FnOnce(&mut Cluster) -> anyhow::Result<()>,
 ) -> anyhow::Result<Duration> {
-    let Disruption { recovery_time, replaced } = expect_no_failed_requests(cluster, clients, action)?;
-    ensure!(replaced.is_empty(), "containers of these tasks were replaced: {replaced:?}");
-    Ok(recovery_time)
-}
-
-pub(crate) struct Disruption {
-    /// The time until the cluster converged.
-    pub recovery_time: Duration,
-    /// The tasks whose container was removed or replaced.
-    pub replaced: Vec<String>,
-}
-
-/// Runs `action`, which may replace containers but must not fail requests.
-pub(crate) fn expect_no_failed_requests(
-    cluster: &mut Cluster,
-    clients: &Clients,
-    action: impl FnOnce(&mut Cluster) -> anyhow::Result<()>,
-) -> anyhow::Result<Disruption> {
     let before = checks::container_pids(cluster)?;
     let failed = clients.traffic.failure_count();
     action(cluster)?;
@@ -209,6 +191,7 @@ pub(crate) fn expect_no_failed_requests(
     let after = checks::container_pids(cluster)?;
     let lost = clients.traffic.failure_count().saturating_sub(failed);
     ensure!(lost == 0, "{lost} requests failed: {:?}", clients.traffic.last_failure());
-    let replaced = before.into_iter().filter(|(task, pid)| after.get(task) != Some(pid));
-    Ok(Disruption { recovery_time, replaced: replaced.map(|(task, _)| task).collect() })
+    let replaced: Vec<_> = before.iter().filter(|(task, pid)| after.get(*task) != Some(pid)).collect();
+    ensure!(replaced.is_empty(), "containers of these tasks were replaced: {replaced:?}");
+    Ok(recovery_time)
 }

@@ -1,4 +1,4 @@
-//! Data that must survive the upgrade: a volume and, if supported, a secret, a config, a volume backup and a stack.
+//! Data that must survive the upgrade: a volume, a secret, a config, a volume backup and a stack.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -10,10 +10,6 @@ use crate::e2e::{Cluster, busybox_image, eventually};
 
 /// A worker that is upgraded, downgraded and upgraded again.
 const NODE: u16 = 4;
-/// Every release with this format or a later one supports all of the data.
-const COMPLETE_SINCE_FORMAT: u32 = 12;
-/// This format added defaults to the services of a stack.
-const STACK_DEFAULTS_SINCE_FORMAT: u32 = 13;
 
 /// Writes a random value to the volume on the first start only, and prints it.
 const SCRIPT: &str = "[ -e /data/id ] || { cat /proc/sys/kernel/random/uuid >/data/id; chown 1000:1001 /data/id; }; \
@@ -24,27 +20,13 @@ const CONFIG: &str = "the config\n";
 /// A record of the data that was stored before the upgrade.
 #[derive(Debug)]
 pub struct StoredData {
-    /// The state format of the earlier version.
-    format: u32,
     /// Each service, with the value in its volume.
-    services: Vec<(&'static str, String)>,
-    has_files: bool,
-    has_backup: bool,
-    has_stack: bool,
+    services: [(&'static str, String); 2],
 }
 
 impl StoredData {
     /// Stores the data with the earlier version's `swarmctl`.
-    pub fn create(cluster: &Cluster, swarmctl: &Path, format: u32) -> anyhow::Result<Self> {
-        let supports =
-            |command: [&str; 2]| cluster.ctl_with(swarmctl, 1, &[command[0], command[1], "--help"]).code == 0;
-        let [has_files, has_backup, has_stack] =
-            [["secret", "create"], ["volume", "backup"], ["stack", "deploy"]].map(supports);
-        ensure!(
-            format < COMPLETE_SINCE_FORMAT || (has_files && has_backup && has_stack),
-            "{} lacks a command that format {format} has",
-            swarmctl.display()
-        );
+    pub fn create(cluster: &Cluster, swarmctl: &Path) -> anyhow::Result<Self> {
         let run = |arguments: &[&str]| {
             let output = cluster.ctl_with(swarmctl, 1, arguments);
             ensure!(output.code == 0, "earlier swarmctl {arguments:?}: {output:?}");
@@ -59,74 +41,40 @@ impl StoredData {
         let mut create =
             vec!["service", "create", "--detach", "--name", "keeper", "--constraint", &constraint];
         create.extend(["--mount", "type=volume,source=kept,target=/data"]);
-        if has_files {
-            run(&["secret", "create", "token", &cluster.path("secret")])?;
-            run(&["config", "create", "settings", &cluster.path("config")])?;
-            create.extend(["--secret", "token", "--config", "settings"]);
-        }
+        run(&["secret", "create", "token", &cluster.path("secret")])?;
+        run(&["config", "create", "settings", &cluster.path("config")])?;
+        create.extend(["--secret", "token", "--config", "settings"]);
         run(&[&create[..], &["busybox:1", "sh", "-c", SCRIPT]].concat())?;
-        let mut services = vec![("keeper", first_line(cluster, "keeper"))];
-        if has_backup {
-            fs::create_dir(cluster.path("backups"))?;
-            run(&["volume", "backup", "kept", "--to", &cluster.path("backups")])?;
-        }
-        if has_stack {
-            fs::write(cluster.path("compose.yaml"), compose_file(&constraint))?;
-            run(&["stack", "deploy", "-c", &cluster.path("compose.yaml"), "shop"])?;
-            services.push(("shop_db", first_line(cluster, "shop_db")));
-        }
-        Ok(Self { format, services, has_files, has_backup, has_stack })
+        let keeper = ("keeper", first_line(cluster, "keeper"));
+        fs::create_dir(cluster.path("backups"))?;
+        run(&["volume", "backup", "kept", "--to", &cluster.path("backups")])?;
+        fs::write(cluster.path("compose.yaml"), compose_file(&constraint))?;
+        run(&["stack", "deploy", "-c", &cluster.path("compose.yaml"), "shop"])?;
+        Ok(Self { services: [keeper, ("shop_db", first_line(cluster, "shop_db"))] })
     }
 
-    /// Checks the data in the running containers and in new containers. Returns the names of the checked kinds of data.
-    pub fn check(self, cluster: &Cluster) -> anyhow::Result<Vec<&'static str>> {
-        if self.has_stack {
-            check_plan(cluster, self.format)?;
-        }
+    /// Checks the data in the running containers and in new containers.
+    pub fn check(self, cluster: &Cluster) -> anyhow::Result<()> {
+        check_unchanged_by_deployment(cluster)?;
         for (service, id) in &self.services {
-            // Shims that predate secrets do not support exec.
-            if self.has_files {
-                self.check_container_files(cluster, service, id)?;
-            }
+            Self::check_container_files(cluster, service, id)?;
             let before = cluster.wait_running(service, 1);
             cluster.ctl_ok(&["service", "update", "--force", service]);
             ensure!(cluster.wait_running(service, 1)[0].id != before[0].id, "{service} has no new task");
-            self.check_container_files(cluster, service, id)?;
+            Self::check_container_files(cluster, service, id)?;
         }
-        if self.has_backup {
-            self.check_backup(cluster)?;
-        }
-        if self.has_stack {
-            self.check_redeployed(cluster)?;
-            cluster.ctl_ok("stack rm shop");
-        }
-        let parts = [
-            (true, "volume"),
-            (self.has_files, "secret, config"),
-            (self.has_backup, "volume backup"),
-            (self.has_stack, "stack"),
-        ];
-        Ok(parts.into_iter().filter_map(|(is_checked, name)| is_checked.then_some(name)).collect())
+        self.check_backup(cluster)?;
+        cluster.ctl_ok("stack rm shop");
+        Ok(())
     }
 
-    fn check_container_files(&self, cluster: &Cluster, service: &str, id: &str) -> anyhow::Result<()> {
-        let mut files = vec![("/data/id", id)];
-        if self.has_files {
-            files.extend([("/run/secrets/token", SECRET), ("/settings", CONFIG)]);
-        }
+    fn check_container_files(cluster: &Cluster, service: &str, id: &str) -> anyhow::Result<()> {
+        let files = [("/data/id", id), ("/run/secrets/token", SECRET), ("/settings", CONFIG)];
         for (file, expected) in files {
             let found = cluster.ctl_ok(&["exec", service, "cat", file]);
             ensure!(found == expected, "{file} of {service} holds {found:?}, not {expected:?}");
         }
         Ok(())
-    }
-
-    /// Checks that the first deployment with this version applies the new defaults and preserves the data.
-    fn check_redeployed(&self, cluster: &Cluster) -> anyhow::Result<()> {
-        let file = cluster.path("compose.yaml");
-        cluster.ctl_ok(&["stack", "deploy", "-c", &file, "shop"]);
-        cluster.ctl_ok(&["stack", "plan", "-c", &file, "shop"]);
-        self.check_container_files(cluster, "shop_db", &self.services[1].1)
     }
 
     fn check_backup(&self, cluster: &Cluster) -> anyhow::Result<()> {
@@ -140,27 +88,13 @@ impl StoredData {
     }
 }
 
-/// Checks that the stack matches its Compose file, except for defaults that versions before format 13 did not set.
-fn check_plan(cluster: &Cluster, format: u32) -> anyhow::Result<()> {
-    const DEFAULTS: [&str; 7] = [
-        "keep-unhealthy",
-        "primary-network",
-        "restart-backoff-reset",
-        "restart-delay",
-        "restart-in-place",
-        "rollback-order",
-        "update-order",
-    ];
-    let plan =
-        cluster.ctl(&["stack", "plan", "-c", &cluster.path("compose.yaml"), "--format", "json", "shop"]);
-    let may_differ = format < STACK_DEFAULTS_SINCE_FORMAT;
-    ensure!(plan.code == 0 || (plan.code == 2 && may_differ), "unexpected stack plan: {plan:?}");
-    for line in plan.stdout.lines() {
-        let change: serde_json::Value = serde_json::from_str(line)?;
-        let fields = change["Fields"].as_array().map_or(&[][..], Vec::as_slice);
-        let are_defaults = fields.iter().all(|field| DEFAULTS.iter().any(|name| field["Field"] == *name));
-        ensure!(change["Act"] == "update" && are_defaults, "the stack differs from its Compose file: {line}");
-    }
+/// Checks that the stack has an empty plan, and that its first deployment with this version replaces no container.
+fn check_unchanged_by_deployment(cluster: &Cluster) -> anyhow::Result<()> {
+    let (file, before) = (cluster.path("compose.yaml"), cluster.containers("shop_db"));
+    let plan = cluster.ctl(&["stack", "plan", "-c", &file, "shop"]);
+    ensure!(plan.code == 0, "the stack differs from its Compose file: {plan:?}");
+    cluster.ctl_ok(&["stack", "deploy", "-c", &file, "shop"]);
+    ensure!(cluster.containers("shop_db") == before, "the deployment has replaced a container");
     Ok(())
 }
 

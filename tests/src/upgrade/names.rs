@@ -11,11 +11,6 @@ use anyhow::{Context, ensure};
 use crate::chaos::NODES;
 use crate::e2e::{Cluster, binary, demo_image, get, try_get};
 
-/// Every release with this format or a later one can run the application.
-pub const SINCE_FORMAT: u32 = 12;
-/// Releases before this format answer DNS queries in the daemon.
-pub const DNS_PROCESS_SINCE_FORMAT: u32 = 14;
-
 const PORT: u16 = 8200;
 const REQUEST_INTERVAL: Duration = Duration::from_millis(50);
 const REQUESTS_WHILE_STOPPED: usize = 20;

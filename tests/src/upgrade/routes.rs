@@ -13,9 +13,6 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore};
 use crate::chaos::NODES;
 use crate::e2e::{Cluster, RouteClient, RouteLoad, eventually, proxy_pids};
 
-/// The first state format with routes.
-pub const SINCE_FORMAT: u32 = 13;
-
 /// The cluster's local CA issues the certificate of this host.
 const AUTOMATIC_HOST: &str = "shop.test";
 /// The certificate of this host is in a secret.

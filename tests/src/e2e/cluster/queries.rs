@@ -1,8 +1,11 @@
-//! Reads the state of a test cluster through `swarmctl`, and waits for expected states.
+//! Reads the state of a test cluster, mostly through `swarmctl`, and waits for expected states.
 
 use std::collections::BTreeSet;
 
 use serde_json::Value;
+use swarm_model::STATE_FORMAT;
+use swarm_proto::v1::GetClusterRequest;
+use swarm_proto::v1::clusters_client::ClustersClient;
 
 use super::Cluster;
 use crate::e2e::{Arguments, Output, eventually, poll_until};
@@ -94,6 +97,16 @@ impl Cluster {
 
     pub fn wait_leader(&self, number: u16) -> u16 {
         eventually("there is a leader", || self.leader(number).ok_or_else(|| self.logs()))
+    }
+
+    /// The format of the replicated state, or `None` while node 1 reaches no leader.
+    pub fn state_format(&self) -> Option<u32> {
+        let request = async { ClustersClient::new(self.channel(1).await).get(GetClusterRequest {}).await };
+        tokio::runtime::Runtime::new().expect("a runtime").block_on(request).ok()?.into_inner().state_format
+    }
+
+    pub fn wait_current_format(&self) {
+        poll_until("the state format is raised", || self.state_format(), |it| *it == Some(STATE_FORMAT));
     }
 
     pub fn wait_voting(&self, managers: usize) {
