@@ -57,7 +57,7 @@ use swarm_proto::v1;
 
 use crate::cli::{
     Cli, ClusterCommand, Command, ComposeCommand, ContainerCommand, ImageCommand, KillArgs, ListArgs,
-    ProjectArgs, RestartArgs, RouteGroup, StackCommand, StopArgs, SystemCommand, TopArgs,
+    NodeCommand, ProjectArgs, RestartArgs, RouteGroup, StackCommand, StopArgs, SystemCommand, TopArgs,
 };
 use crate::connection::certificate_renewal::Renewal;
 use crate::connection::client::Client;
@@ -133,6 +133,7 @@ async fn run_connected(mut cli: Cli, target: Target) -> Result<ExitCode> {
         *until = crate::connection::context::wait_until(cli.context.as_deref())?;
     }
     let client = Client::connect_with(&target, cli.command.resume_timeout()).await?;
+    let client = if works_on_older_clusters(&cli.command) { client } else { client.gated() };
     let remote = match &target {
         Target::Managers(remote) => Some(remote),
         Target::Socket(_) | Target::Token(_) | Target::SshNode(_) | Target::SshManagers { .. } => None,
@@ -150,6 +151,25 @@ async fn run_connected(mut cli: Cli, target: Target) -> Result<ExitCode> {
         client.save_manager_order(managers);
     }
     outcome
+}
+
+/// Whether the command may be needed before an upgrade: it only reads, or acts on the local daemon.
+fn works_on_older_clusters(command: &Command) -> bool {
+    use ClusterCommand::{
+        Backup, Doctor, Info, Init, Join, Leave, Reconnect, Recover, Renew, Restore, Unlock, UnlockKey,
+    };
+    match command {
+        // Older managers could ignore these options.
+        Command::Cluster(Backup(args)) => args.file.is_some() && args.key_file.is_none() && !args.images,
+        Command::Status(_)
+        | Command::Explain(_)
+        | Command::Top(TopArgs { task: None, .. })
+        | Command::Node(NodeCommand::Ls(_))
+        | Command::Cluster(Doctor(_) | Info(_) | UnlockKey { rotate: false, .. })
+        | Command::Cluster(Init(_) | Renew | Restore(_) | Unlock)
+        | Command::Cluster(Join { .. } | Leave { .. } | Reconnect { .. } | Recover { .. }) => true,
+        _ => false,
+    }
 }
 
 async fn dispatch(client: &Client, mut command: Command, place: &SelectedCluster) -> Result<ExitCode> {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use backon::{ConstantBuilder, Retryable};
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, TryFutureExt};
 use http::{Request, Response};
@@ -13,6 +14,8 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codec::CompressionEncoding;
 use tower::{BoxError, Service, ServiceExt};
+
+use crate::gate::{self, FormatGate};
 
 /// The gRPC message size limit. It is high because a list response is one message, even in a large cluster.
 const MAX_MESSAGE_BYTES: usize = 256 << 20;
@@ -47,7 +50,8 @@ impl Api {
         S: Clone + Send + Sync + 'static,
     {
         let send = move |request| {
-            grpc.clone().oneshot(request).map_err(|error| Status::from_error(error.into())).boxed()
+            let response = grpc.clone().oneshot(request).map_err(|error| Status::from_error(error.into()));
+            response.map(|it| it.and_then(gate::reject_unknown_call)).boxed()
         };
         Self { send_request: Arc::new(send), compresses_lists: false }
     }
@@ -55,6 +59,12 @@ impl Api {
     /// Asks for compressed lists. A new TCP connection needs another round trip for each doubling beyond 14 kB.
     pub fn compressed(self) -> Self {
         Self { compresses_lists: true, ..self }
+    }
+
+    /// Makes calls fail if the cluster is older than the previous release.
+    pub fn gated(self) -> Self {
+        let gate = Arc::new(FormatGate::new(self.clone()));
+        Self { send_request: Arc::new(move |request| Arc::clone(&gate).send(request).boxed()), ..self }
     }
 
     clients! {
@@ -113,13 +123,10 @@ pub async fn retry_for<T, F: Future<Output = Result<T, Status>>>(
     call: impl Fn() -> F,
 ) -> Result<T, Status> {
     let until = Instant::now() + limit;
-    loop {
-        match call().await {
-            Err(status) if may_retry(&status) && Instant::now() < until => {}
-            outcome => return outcome,
-        }
-        tokio::time::sleep(RETRY_DELAY).await;
-    }
+    let attempts = call
+        .retry(ConstantBuilder::new().with_delay(RETRY_DELAY).without_max_times())
+        .sleep(tokio::time::sleep);
+    attempts.when(|status| may_retry(status) && Instant::now() < until).await
 }
 
 /// Whether a retry may succeed, on another manager or on the same one shortly afterwards.

@@ -26,7 +26,7 @@ pub async fn run(client: &Client, cluster: &SelectedCluster, args: &UiArgs) -> R
     let operator = DashboardConfig {
         cluster: cluster.name.clone(),
         role: cluster.role,
-        channel: client.channel(),
+        api: swarm_client::Api::clone(client),
         format_error: |status| Failure::from(status).to_one_line(),
         program: std::env::current_exe()?,
         cluster_args: cluster.target_args.clone().into(),

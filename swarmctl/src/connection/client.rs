@@ -93,6 +93,11 @@ impl Client {
         Ok(Self::for_managers(channel, name.to_owned(), Transport::Ssh))
     }
 
+    /// Makes calls to the managers fail if the cluster is older than the previous release.
+    pub fn gated(self) -> Self {
+        Self { api: self.api.gated(), ..self }
+    }
+
     /// The name of the context, if it uses SSH.
     pub fn ssh_context(&self) -> Option<&str> {
         if let Some((name, Transport::Ssh)) = &self.remote { Some(name) } else { None }

@@ -3,6 +3,7 @@
 
 mod config_flags;
 mod exit_codes;
+mod format_gate;
 #[cfg(target_os = "linux")]
 mod ssh_servers;
 mod text_files;

@@ -21,7 +21,7 @@ async fn main() -> std::io::Result<()> {
     let operator = DashboardConfig {
         cluster: "prod".to_owned(),
         role: OperatorRole::Admin,
-        channel: sample_cluster::serve(overview).await,
+        api: swarm_client::Api::new(sample_cluster::serve(overview).await),
         format_error: |status| status.message().to_owned(),
         program: "/bin/echo".into(),
         cluster_args: vec!["would run: swarmctl".to_owned()],

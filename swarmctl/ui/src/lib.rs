@@ -25,9 +25,9 @@ use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
+use swarm_client::Api;
 use swarm_model::OperatorRole;
 use tokio::net::TcpListener;
-use tonic::transport::Channel;
 
 use access::AccessGuard;
 use cluster_watch::ClusterWatcher;
@@ -43,7 +43,7 @@ pub struct DashboardConfig {
     /// The cluster's display name.
     pub cluster: String,
     pub role: OperatorRole,
-    pub channel: Channel,
+    pub api: Api,
     pub format_error: ErrorFormatter,
     /// The path of `swarmctl`. `cluster_args` holds the leading arguments that select the cluster.
     pub program: PathBuf,
@@ -77,9 +77,9 @@ impl DashboardServer {
 
     /// Serves requests until the future is dropped.
     pub async fn serve(self, config: DashboardConfig) {
-        let DashboardConfig { cluster, role, channel, format_error, program, cluster_args, check_command } =
+        let DashboardConfig { cluster, role, api, format_error, program, cluster_args, check_command } =
             config;
-        let api = swarm_client::Api::new(channel).compressed();
+        let api = api.compressed();
         let terminals = Arc::new(Terminals::new(api.clone(), format_error));
         let site = Dashboard {
             name: cluster,

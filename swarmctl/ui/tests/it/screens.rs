@@ -61,7 +61,7 @@ impl Browser {
         let operator = DashboardConfig {
             cluster: "prod".to_owned(),
             role,
-            channel,
+            api: swarm_client::Api::new(channel),
             format_error: |status| status.message().to_owned(),
             program: "/bin/echo".into(),
             cluster_args: vec!["--context".to_owned(), "prod".to_owned()],

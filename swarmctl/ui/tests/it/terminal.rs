@@ -84,7 +84,7 @@ impl Fixture {
         tokio::spawn(server.serve(DashboardConfig {
             cluster: "prod".to_owned(),
             role: OperatorRole::Admin,
-            channel: start_manager(sender).await,
+            api: swarm_client::Api::new(start_manager(sender).await),
             format_error: |status| status.message().to_owned(),
             program: "/bin/false".into(),
             cluster_args: Vec::new(),
