@@ -104,7 +104,7 @@ pub static KEY_RULES: &[KeyRule<ServiceDraft>] = &[
     supported("shm_size", |it, node| { it.container().shm_bytes = Some(number(node)?).filter(|bytes| *bytes > 0); Ok(()) }),
     approximated("storage_opt", "size is not a filesystem quota; disk usage is monitored, and a task that exceeds the size \
          is stopped", |it, node| {
-        let size = crate::units::parse_size(node.text_of("size")).and_then(|bytes| u64::try_from(bytes).ok());
+        let size = crate::units::parse_size(node.text_of("size"));
         it.task().limits.disk_bytes = Some(size.ok_or_else(|| node.error("has a missing or invalid `size`").advice("set a size, e.g. `size: 1g`"))?);
         Ok(true)
     }),
