@@ -49,7 +49,7 @@ impl Cluster {
         S: Clone + Send + Sync + 'static,
     {
         Self {
-            api: Api::new(grpc),
+            api: Api::new(grpc).gated(),
             role,
             is_restricted: false,
             node_id: None,
@@ -106,14 +106,6 @@ impl Cluster {
 
     pub(crate) async fn settings(&self) -> Result<v1::Cluster> {
         Ok(self.clusters().get(v1::GetClusterRequest {}).await?.into_inner())
-    }
-
-    /// Fails while the cluster has a state format before 14, whose nodes do not support `action`.
-    pub(crate) async fn require_upgraded_nodes(&self, action: &str) -> Result<()> {
-        if self.settings().await?.state_format() < swarm_model::standalone::LIVE_SETTINGS_FORMAT {
-            return Err(Error::conflict(format!("cannot {action} until all nodes are upgraded")));
-        }
-        Ok(())
     }
 
     pub(crate) async fn node(&self, name: &str) -> Result<v1::Node> {

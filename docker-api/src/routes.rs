@@ -24,7 +24,6 @@ mod live_changes;
 mod logs;
 mod networks;
 mod nodes;
-mod older_nodes;
 mod registry_auth;
 mod replicas;
 mod services;

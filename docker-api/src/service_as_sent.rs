@@ -7,7 +7,6 @@
 mod tests;
 
 use serde_json::{Map, Value, json};
-use swarm_model::empty_values::unsets_variable;
 use swarm_proto::v1;
 
 use crate::call::ApiVersion;
@@ -18,7 +17,6 @@ use crate::{as_sent, go_json};
 
 const CONTAINER: &str = "/TaskTemplate/ContainerSpec";
 const IMAGE: &str = "/TaskTemplate/ContainerSpec/Image";
-const ENV: &str = "/TaskTemplate/ContainerSpec/Env";
 const PLATFORMS: &str = "/TaskTemplate/Placement/Platforms";
 /// Holds the client's image in a record. The managers add the digest later, so the canonical image is not known yet.
 const SENT_IMAGE: &str = "/SentImage";
@@ -79,9 +77,6 @@ impl Conversion {
         {
             container.image.clone_from(&old.image);
         }
-        if sent.pointer(ENV) == shown.pointer(ENV) {
-            keep_ignored_variables(&mut spec, current);
-        }
         if let Ok(before) = go_json::from_slice(shown.to_string().as_bytes()) {
             let _ = from_docker::service_spec(before, current.clone(), catalog, &mut known);
         }
@@ -103,25 +98,6 @@ impl Conversion {
         spec.docker_as_sent = record(sent, &spec, catalog).unwrap_or_default();
         from_docker::keep_unknown_fields(&mut spec, current, client);
         (spec, warnings)
-    }
-}
-
-/// Earlier releases ignored variables without a value. They stay ignored until the tasks are replaced for another reason.
-fn keep_ignored_variables(spec: &mut v1::ServiceSpec, current: &v1::ServiceSpec) {
-    let mut earlier = spec.clone();
-    let containers = earlier.task.iter_mut().flat_map(|task| &mut task.container);
-    containers.for_each(|container| container.env.retain(|entry| !unsets_variable(entry)));
-    // The managers resolve the image, and take the platforms from it.
-    let task = |spec: &v1::ServiceSpec| {
-        let mut task = spec.task.clone()?;
-        let image = task.container.as_mut()?.image.as_mut()?;
-        *image = v1::ImageRef { name: std::mem::take(&mut image.name), ..Default::default() };
-        let mut task = swarm_model::TaskSpec::try_from(task).ok()?;
-        task.placement.platforms.clear();
-        Some(task)
-    };
-    if task(current).is_some_and(|current| Some(current) == task(&earlier)) {
-        *spec = earlier;
     }
 }
 

@@ -27,7 +27,6 @@ mod image;
 #[cfg(test)]
 mod interface_tests;
 pub mod invocation;
-mod late_host;
 pub mod load_policy;
 #[cfg(test)]
 mod manual_tests;
@@ -132,9 +131,9 @@ pub struct Cli {
 }
 
 impl Cli {
-    /// Returns the full command line definition, including hidden forms that earlier releases accepted.
+    /// Returns the full command line definition.
     pub fn definition() -> clap::Command {
-        help::grouped(Self::command()).mut_subcommands(late_host::add_host_flag)
+        help::grouped(Self::command())
     }
 
     /// Parses `arguments` in native mode. The first argument is the program's name.
@@ -158,8 +157,7 @@ impl Cli {
 
     fn parse_verbatim(definition: &mut clap::Command, arguments: Vec<OsString>) -> Result<Self, clap::Error> {
         let matches = definition.try_get_matches_from_mut(arguments)?;
-        let cli = Self::from_arg_matches(&matches).map_err(|error| error.format(definition))?;
-        Ok(Self { host: late_host::last_host_value(&matches).or(cli.host), ..cli })
+        Self::from_arg_matches(&matches).map_err(|error| error.format(definition))
     }
 }
 
@@ -363,18 +361,15 @@ mod tests {
     }
 
     #[test]
-    fn the_socket_flag_works_before_and_after_the_subcommand() {
+    fn the_host_flag_is_read_only_before_the_subcommand() {
         let host = |line: &str| Cli::read(line.split(' ').map(OsString::from)).unwrap().host;
         for line in [
             "swarmctl -H unix:///x node ls",
-            "swarmctl node -H unix:///x ls",
-            "swarmctl node ls --host unix:///x",
-            "swarmctl -H unix:///y node ls -H unix:///x",
-            "swarmctl service create -H unix:///x --host a:10.0.0.1 web",
             "swarmctl -H unix:///x run curl -H Accept:text/plain",
             "swarmctl -H unix:///x exec web curl -H Accept:text/plain",
         ] {
             assert_eq!(host(line).as_deref(), Some("unix:///x"), "{line}");
         }
+        assert!(Cli::read("swarmctl node ls -H unix:///x".split(' ').map(OsString::from)).is_err());
     }
 }

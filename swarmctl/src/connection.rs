@@ -7,7 +7,6 @@ pub mod context;
 pub mod docker_login;
 pub mod local_node;
 pub mod oidc;
-pub mod older_managers;
 pub mod registry_auth;
 pub mod selection_variables;
 pub mod ssh;

@@ -16,7 +16,6 @@ mod intent;
 pub mod local_files;
 pub mod name_clash;
 mod note_filter;
-pub mod older_clusters;
 pub mod prepare;
 pub mod prerequisites;
 pub mod preview;

@@ -12,7 +12,6 @@ use swarm_proto::v1;
 use crate::cli::WaitArgs;
 use crate::cli::{load_policy, routes};
 use crate::connection::client::Client;
-use crate::connection::older_managers;
 use crate::connection::wait_until::WaitUntil;
 use crate::failure::{Failure, Result};
 use crate::progress::published_ports;
@@ -25,9 +24,7 @@ pub async fn get(client: &Client, name: &str) -> Result<v1::Service> {
 }
 
 /// Creates a service and prints the managers' warnings to stderr.
-pub async fn create(client: &Client, mut spec: v1::ServiceSpec) -> Result<v1::Service> {
-    older_managers::adapt_service(client, &mut spec, None).await?;
-    older_managers::check_service(client, &spec).await?;
+pub async fn create(client: &Client, spec: v1::ServiceSpec) -> Result<v1::Service> {
     published_ports::warn_of_unknown_addresses(client, [&spec]).await;
     // The client-generated request ID makes retries idempotent.
     let request_id = Id::from_u128(rand::random()).to_string();
@@ -53,14 +50,9 @@ pub async fn edit_spec_with_mode(
     mut edit: impl FnMut(&mut v1::ServiceSpec),
     at_once: bool,
 ) -> Result<v1::Service> {
-    let change = |stored: v1::ServiceSpec| {
-        let mut spec = stored.clone();
-        edit(&mut spec);
-        async move {
-            load_policy::check(&spec).map_err(Failure::usage)?;
-            older_managers::adapt_service(client, &mut spec, Some(&stored)).await?;
-            older_managers::check_service(client, &spec).await.map(|()| spec)
-        }
+    let change = |spec: &mut v1::ServiceSpec| {
+        edit(spec);
+        load_policy::check(spec).map_err(Failure::usage)
     };
     swarm_client::control::try_edit(client, get(client, name).await?, at_once, change)
         .await

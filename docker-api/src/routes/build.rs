@@ -135,27 +135,6 @@ async fn resolves_without_login(cluster: &Cluster, name: &str) -> bool {
     cluster.images().resolve(request).await.is_ok()
 }
 
-/// Returns the flags of a request that an older node would ignore.
-fn run_flags(request: &v1::BuildImage) -> Vec<&'static str> {
-    let flags = [
-        ("--network", request.without_network),
-        ("--add-host", !request.extra_hosts.is_empty()),
-        ("--shm-size", request.shm_bytes > 0),
-    ];
-    flags.into_iter().filter(|(_, is_used)| *is_used).map(|(flag, _)| flag).collect()
-}
-
-/// Fails if the node would ignore `flags`. No step starts before the node has the build context.
-fn check_run_flags(flags: &[&str], files: &v1::BuildFiles) -> Result<()> {
-    if flags.is_empty() || !files.is_last || files.applies_run_options {
-        return Ok(());
-    }
-    Err(Error::failed(format!(
-        "cannot build with {}: the build node or a manager runs an older version; finish the upgrade first",
-        flags.join(", ")
-    )))
-}
-
 async fn run(
     cluster: &Cluster,
     request: v1::BuildImage,
@@ -163,7 +142,6 @@ async fn run(
     mut progress: ClassicProgress,
     output: &Output,
 ) -> Result<()> {
-    let flags = run_flags(&request);
     let mut stream = TaskStream::open(cluster, "", What::Build(request)).await?;
     let (report_cached, cached) = oneshot::channel();
     let (mut marks, mut report_cached) = (Vec::new(), Some(report_cached));
@@ -176,7 +154,6 @@ async fn run(
                 _ => continue,
             };
             if let News::Files(files) = &news {
-                check_run_flags(&flags, files)?;
                 marks.extend(&files.marks);
                 if let Some(report) = report_cached.take_if(|_| files.is_last) {
                     let _ = report.send(std::mem::take(&mut marks));
@@ -215,28 +192,4 @@ async fn send_context(
     packed.map_err(|error| Error::failed(format!("cannot send the build context: {error}")))?;
     sender.close_input().await;
     std::future::pending().await
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_older_node_gets_no_build_whose_options_it_would_ignore() {
-        let is_accepted = |request: &v1::BuildImage, is_last, applies_run_options| {
-            let files = v1::BuildFiles { marks: Vec::new(), is_last, applies_run_options };
-            check_run_flags(&run_flags(request), &files).is_ok()
-        };
-        assert!(is_accepted(&v1::BuildImage::default(), true, false));
-        let extra_hosts = BTreeMap::from([("db".to_owned(), "192.0.2.1".to_owned())]);
-        for request in [
-            v1::BuildImage { without_network: true, ..Default::default() },
-            v1::BuildImage { extra_hosts, ..Default::default() },
-            v1::BuildImage { shm_bytes: 1, ..Default::default() },
-        ] {
-            assert!(!is_accepted(&request, true, false));
-            assert!(is_accepted(&request, true, true));
-            assert!(is_accepted(&request, false, false));
-        }
-    }
 }

@@ -9,7 +9,7 @@ use swarm_model::Id;
 use swarm_proto::v1;
 
 use super::lifecycle::edit_service;
-use super::{anonymous_volumes, older_nodes, storage, volume_labels};
+use super::{anonymous_volumes, storage, volume_labels};
 use crate::call::ApiCall;
 use crate::cluster::Cluster;
 use crate::container::Container;
@@ -87,9 +87,6 @@ impl Draft<'_> {
             named.map_err(|error| self.image_error(error))?;
         }
         storage::prepare_container(self.cluster, &mut spec).await?;
-        if let Some(warning) = older_nodes::adapt_service(self.cluster, &mut spec).await? {
-            warnings.push(warning);
-        }
         let constraints =
             &mut spec.task.get_or_insert_default().placement.get_or_insert_default().constraints;
         // Nodes run the image of their own platform. `OS[/ARCH[/VARIANT]]` therefore chooses the node.
@@ -105,21 +102,15 @@ impl Draft<'_> {
         for warning in volume_labels::create_volumes(self.cluster, mounts, &spec).await? {
             warnings.push(warning);
         }
-        let requested = format_14_options(Some(&spec));
         let request = v1::CreateServiceRequest { spec: Some(spec), request_id: self.id.to_owned() };
         // Omit the managers' warnings, which recommend flags that `docker run` does not have.
-        let service = match self.cluster.services().create(request).await.map_err(Error::from) {
-            Ok(response) => response.into_inner().service.unwrap_or_default(),
+        match self.cluster.services().create(request).await.map_err(Error::from) {
+            Ok(response) => Ok(response.into_inner().service.unwrap_or_default()),
             Err(error) if error.status == StatusCode::CONFLICT => {
-                return Err(name_conflict_error(self.cluster, self.name).await.unwrap_or(error));
+                Err(name_conflict_error(self.cluster, self.name).await.unwrap_or(error))
             }
-            Err(error) => return Err(self.image_error(error)),
-        };
-        let stored = format_14_options(service.spec.as_ref());
-        for option in requested.into_iter().filter(|option| !stored.contains(option)) {
-            warnings.push(format!("{option} has no effect until all nodes are upgraded"));
+            Err(error) => Err(self.image_error(error)),
         }
-        Ok(service)
     }
 
     /// Completes the spec with the image's defaults, which the managers provide only for the image of a service.
@@ -149,25 +140,6 @@ impl Draft<'_> {
             error.message
         ))
     }
-}
-
-/// Lists the options in use that the managers drop while the cluster is being upgraded to state format 14.
-fn format_14_options(spec: Option<&v1::ServiceSpec>) -> Vec<&'static str> {
-    let Some(options) = spec.and_then(v1::ServiceSpec::container) else {
-        return Vec::new();
-    };
-    let all = [
-        ("--domainname", !options.domain_name.is_empty()),
-        ("--mac-address", !options.mac_address.is_empty()),
-        ("--cpu-period", options.cpu_period != 0),
-        ("--memory-swappiness", options.memory_swappiness.is_some()),
-        // Only an older leader drops these options. A newer leader rejects them.
-        ("--uts host", options.host_uts),
-        ("--ipc host", options.host_ipc),
-        ("--device-cgroup-rule", !options.device_cgroup_rules.is_empty()),
-        ("--link", !options.links.is_empty()),
-    ];
-    all.into_iter().filter(|(_, is_used)| *is_used).map(|(option, _)| option).collect()
 }
 
 /// Docker's error for a name that another container has. Clients match on this text.

@@ -107,8 +107,7 @@ impl RunningExec {
 
     async fn open(&self, call: &ApiCall, stdin: bool) -> Result<TaskStream> {
         let config = &self.exec.config;
-        let mut env = config.env.iter().flatten().filter(|entry| !entry.is_empty()).cloned().collect();
-        super::older_nodes::adapt_environment(call.cluster(), &mut env).await?;
+        let env = config.env.iter().flatten().filter(|entry| !entry.is_empty()).cloned().collect();
         let command = v1::ExecCommand {
             args: config.cmd.clone().unwrap_or_default(),
             env,

@@ -50,7 +50,6 @@ pub async fn try_edit_service(
     id: &str,
     change: impl Fn(&mut v1::ServiceSpec) -> Result<()>,
 ) -> Result<(v1::ServiceSpec, v1::Meta)> {
-    let change = move |mut spec| std::future::ready(change(&mut spec).map(|()| spec));
     let edited = Box::pin(control::try_edit(cluster, cluster.service(id).await?, false, change)).await?;
     Ok((edited.before, edited.service.meta.unwrap_or_default()))
 }
@@ -224,15 +223,7 @@ async fn terminate(cluster: &Cluster, container: &Container, options: StopOption
         // The node kills the container itself. A signal that overtook the order would count as a crash, which discards its files.
         grace = grace.saturating_add(KILL_TIMEOUT);
     } else if !grace.is_zero() {
-        match send_signal(cluster, container, options.signal).await {
-            // An older agent needs the signal's name.
-            Err(error) if options.signal.is_empty() && error.status == StatusCode::CONFLICT => {
-                let configured = container.container_spec().stop_signal.as_str();
-                send_signal(cluster, container, if configured.is_empty() { "TERM" } else { configured })
-                    .await?
-            }
-            sent => sent?,
-        }
+        send_signal(cluster, container, options.signal).await?;
     }
     if let Ok(exited) = timeout(grace, watch.wait_until(container.id(), has_exited)).await {
         return exited.map(drop);

@@ -8,7 +8,6 @@ use serde_json::{Value, json};
 use swarm_client::ContainerState;
 use swarm_client::container::{is_outdated, replica_count};
 use swarm_model::SystemFields;
-use swarm_model::standalone::LIVE_REPLICAS_FORMAT;
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 use tokio::time::timeout;
@@ -32,29 +31,19 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 async fn find_changeable(cluster: &Cluster, name: &str, command: &str) -> Result<Container> {
     let container = Container::find(cluster, name).await?;
     let is_replica = container.is_of_compose() && container.spec.restart.is_some_and(|it| it.in_place);
-    if is_replica {
-        check_replica(cluster, &container).await?;
-    } else if !container.is_standalone() {
+    if is_replica && container.task.iter().any(|it| is_outdated(&container.service, it)) {
+        return Err(Error::conflict(format!(
+            "cannot change container {} while its service is being updated",
+            container.name()
+        )));
+    }
+    if !is_replica && !container.is_standalone() {
         return Err(Error::conflict(format!(
             "cannot change container {}: it belongs to a service; use `docker service {command}`",
             container.name()
         )));
     }
-    if container.state().is_up() {
-        cluster.require_upgraded_nodes("change a running container").await?;
-    }
     Ok(container)
-}
-
-async fn check_replica(cluster: &Cluster, container: &Container) -> Result<()> {
-    let reason = if cluster.settings().await?.state_format() < LIVE_REPLICAS_FORMAT {
-        "until all nodes are upgraded"
-    } else if container.task.iter().any(|it| is_outdated(&container.service, it)) {
-        "while its service is being updated"
-    } else {
-        return Ok(());
-    };
-    Err(Error::conflict(format!("cannot change container {} {reason}", container.name())))
 }
 
 /// Like [`find_changeable`], for a change that must not reach the other replicas.
@@ -125,7 +114,6 @@ pub async fn wait_for_report(
 
 pub async fn rename(call: ApiCall) -> Result {
     let (cluster, name) = (call.cluster(), call.required_query("name")?.trim_start_matches('/'));
-    cluster.require_upgraded_nodes("rename a container").await?;
     let container = find_single(cluster, &call.id, "create").await?;
     if container.name() == name {
         return Err(Error::invalid("Renaming a container with the same name as its current name"));
@@ -169,10 +157,6 @@ pub async fn set_paused(call: ApiCall, is_paused: bool) -> Result {
         }
         (false, false) => return Err(Error::failed(format!("Container {id} is not paused"))),
         (true, false) | (false, true) => {}
-    }
-    // Older managers would send traffic to a paused container, and after a downgrade nothing could unpause it.
-    if is_paused {
-        call.cluster().require_upgraded_nodes("pause a container").await?;
     }
     TaskStream::request(call.cluster(), container.task_id(), What::Pause(v1::PauseTask { is_paused }))
         .await?;

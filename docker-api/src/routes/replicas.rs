@@ -22,12 +22,6 @@ async fn slots(cluster: &Cluster, container: &Container) -> Result<(Watch, BTree
     let service = watch.services.get(&container.service.id).unwrap_or(&container.service);
     let state = compose::state_of(service, &Vec::from_iter(watch.tasks.values().cloned()));
     let slots = BTreeSet::from_iter(state.containers_of(service).iter().map(|it| it.slot));
-    if slots.len() > 1
-        && cluster.clusters().get(v1::GetClusterRequest {}).await?.into_inner().state_format
-            < Some(swarm_model::standalone::LIVE_REPLICAS_FORMAT)
-    {
-        return Err(Error::conflict("cannot change a single replica until swarmd is upgraded on all nodes"));
-    }
     Ok((watch, slots))
 }
 

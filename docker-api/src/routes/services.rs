@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use swarm_client::standalone::is_standalone;
 use swarm_proto::v1;
 
-use super::{older_nodes, registry_auth, storage, volume_labels};
+use super::{registry_auth, storage, volume_labels};
 use crate::call::ApiCall;
 use crate::cluster::Cluster;
 use crate::error::{Error, Result};
@@ -38,9 +38,7 @@ pub async fn list(call: ApiCall) -> Result {
             && filters.matches_exact("mode", mode_name(service))
             && filters.matches_exact("runtime", "container")
             && service.spec.iter().any(|spec| {
-                let mut names = swarm_model::one_off_alias(&spec.name).into_iter().chain([spec.name.clone()]);
-                names.any(|name| filters.matches_prefix("name", &name))
-                    && filters.matches_labels("label", &spec.labels)
+                filters.matches_prefix("name", &spec.name) && filters.matches_labels("label", &spec.labels)
             })
     };
     let with_status = call.query_flag("status");
@@ -68,11 +66,7 @@ fn to_json(
     converted.spec = None;
     let mut object = json!(converted);
     set_if_absent(&mut object, "/ServiceStatus/CompletedTasks", json!(0));
-    // Older managers send only `previous_spec`.
-    let previous = service.spec_before_update.as_ref();
-    for (key, spec) in
-        [("Spec", service.spec.as_ref()), ("PreviousSpec", previous.or(service.previous_spec.as_ref()))]
-    {
+    for (key, spec) in [("Spec", &service.spec), ("PreviousSpec", &service.spec_before_update)] {
         if let Some(spec) = spec {
             object[key] = spec_json(cluster, spec, catalog);
             show_outdated_digest(&mut object[key], spec, images);
@@ -129,9 +123,7 @@ async fn convert(
     let mut conversion = Conversion::new(sent, current, catalog)?;
     check_files_exist(&conversion.spec, catalog)?;
     storage::resolve_volumes(call.cluster(), &mut conversion.spec).await?;
-    let unsupported = older_nodes::adapt_service(call.cluster(), &mut conversion.spec).await?;
     let (spec, mut warnings) = conversion.finish(current, catalog, call.version);
-    warnings.extend(unsupported);
     warnings.extend(volume_labels::create_volumes(call.cluster(), &mounts, &spec).await?);
     Ok((spec, warnings))
 }

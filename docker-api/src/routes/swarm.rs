@@ -96,7 +96,6 @@ pub async fn update(call: ApiCall) -> Result {
 }
 
 async fn apply(cluster: &Cluster, change: Change) -> Result<()> {
-    // This comes first, because a cluster with older managers rejects it.
     if let Some(settings) = change.docker_settings {
         cluster.clusters().set_docker_settings(settings).await?;
     }

@@ -100,10 +100,6 @@ pub async fn create(call: ApiCall) -> Result {
     if let Some(existing) = find_settled(call.cluster(), &name).await? {
         return created(to_docker::volume(&existing));
     }
-    // An older leader ignores the options, so containers would get an empty volume instead of the path or export.
-    if !request.driver_options.is_empty() {
-        call.cluster().require_upgraded_nodes("create a volume with driver options").await?;
-    }
     let volume = match call.cluster().volumes().create(request).await {
         Err(status) if status.code() == Code::AlreadyExists => get(&call, &name).await?,
         volume => volume?.into_inner(),

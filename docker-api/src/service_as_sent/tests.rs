@@ -199,17 +199,6 @@ fn an_option_with_an_effect_needs_no_record_and_causes_no_warning() {
 }
 
 #[test]
-fn a_variable_that_an_earlier_release_ignored_replaces_no_task() {
-    let sent = request([("C/Env", json!(["A", "B=1"]))]);
-    let (mut earlier, _) = create(&sent);
-    assert_eq!(container(&mut earlier).env.remove(0), "A");
-    earlier.docker_as_sent = record(sent.clone(), &earlier, &catalog()).unwrap();
-    assert_eq!(store(&sent, &earlier, "sha256:1").0.task, earlier.task);
-    let changed = request([("C/Env", json!(["A", "B=1"])), ("C/User", json!("u"))]);
-    assert_eq!(container(&mut store(&changed, &earlier, "sha256:1").0).env, ["A", "B=1"]);
-}
-
-#[test]
 fn an_option_without_effect_causes_a_warning() {
     for (place, value, is_ignored) in other_options() {
         let (_, warnings) = create(&request([(place, value.clone())]));

@@ -25,20 +25,22 @@ pub async fn wake(api: &Api, name: &str) -> Result<v1::Service, Status> {
     Ok(api.services().wake(v1::GetServiceRequest { service: name.to_owned() }).await?.into_inner())
 }
 
-/// Replaces the spec with the result of `change`. After a concurrent change, it reads the service and tries again.
-pub async fn try_edit<E: From<Status>, F: Future<Output = Result<v1::ServiceSpec, E>>>(
+/// Applies `change` to the spec. After a concurrent change, it reads the service and tries again.
+pub async fn try_edit<E: From<Status>>(
     api: &Api,
     mut service: v1::Service,
     at_once: bool,
-    mut change: impl FnMut(v1::ServiceSpec) -> F,
+    mut change: impl FnMut(&mut v1::ServiceSpec) -> Result<(), E>,
 ) -> Result<Edited, E> {
     let mut attempts = 1;
     loop {
         let before = service.spec.unwrap_or_default();
+        let mut spec = before.clone();
+        change(&mut spec)?;
         let request = v1::UpdateServiceRequest {
             service_id: service.id.clone(),
             version: service.meta.map_or(0, |meta| meta.version),
-            spec: Some(change(before.clone()).await?),
+            spec: Some(spec),
             knows_format: STATE_FORMAT,
             at_once,
         };
@@ -59,9 +61,9 @@ pub(crate) async fn edit(
     service: &v1::Service,
     change: impl Fn(&mut v1::ServiceSpec),
 ) -> Result<Edited, Status> {
-    try_edit(api, service.clone(), false, |mut spec| {
-        change(&mut spec);
-        std::future::ready(Ok(spec))
+    try_edit(api, service.clone(), false, |spec| {
+        change(spec);
+        Ok(())
     })
     .await
 }

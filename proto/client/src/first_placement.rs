@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use swarm_model::standalone::{LIVE_REPLICAS_FORMAT, LIVE_SETTINGS_FORMAT};
 use swarm_model::{STATE_FORMAT, SystemFields};
 use swarm_proto::v1;
 use tokio::time::Instant;
@@ -66,13 +65,6 @@ pub async fn place(api: Api, id: String, slot: u32) -> Result<v1::Task, Status> 
 }
 
 async fn hold(api: &Api, service: &v1::Service) -> Result<(), Status> {
-    // An older leader ignores the label, and would run the container.
-    let format = if is_standalone(service) { LIVE_SETTINGS_FORMAT } else { LIVE_REPLICAS_FORMAT };
-    if api.clusters().get(v1::GetClusterRequest {}).await?.into_inner().state_format() < format {
-        return Err(Status::failed_precondition(
-            "cannot access a container's files before its first start until all nodes are upgraded",
-        ));
-    }
     let mut spec = v1::ServiceSpec { stopped: false, ..service.spec.clone().unwrap_or_default() };
     spec.labels.set_held(true);
     if is_standalone(service) {

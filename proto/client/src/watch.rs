@@ -23,10 +23,11 @@ const REOPEN_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Clone)]
 pub struct WatchOptions {
-    /// An empty filter selects all services. Older managers ignore this one.
+    /// An empty filter selects all services.
     pub stack: String,
     pub service_id: String,
-    /// Whether the caller needs each change more than states of one instant, for which older managers are polled.
+    /// Whether the caller needs each change more than states of one instant, for which a stream without batches is
+    /// reopened.
     pub needs_each_change: bool,
     /// Whether a running task keeps its status under a new leader. A verdict on a rollout must not rely on that status.
     pub keeps_known_status: bool,
@@ -237,7 +238,8 @@ impl Source {
 
 struct Reader {
     events: Streaming<v1::WatchEvent>,
-    /// Whether an older manager has sent its initial state. Single events follow.
+    /// Whether the initial state has arrived without batches, as a follower of 0.4.0 sends it to a read-only caller.
+    /// Single events follow.
     lacks_batches: bool,
 }
 

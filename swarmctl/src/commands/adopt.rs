@@ -19,7 +19,6 @@ use swarm_proto::v1;
 use crate::cli::{AdoptArgs, DeployArgs};
 use crate::commands::stack::plan::dry_run;
 use crate::connection::client::Client;
-use crate::connection::older_managers::has_format;
 use crate::deploy::images::BuildPurpose;
 use crate::deploy::prepare::prepare;
 use crate::deploy::project_paths::fallback::{self, DirectPath};
@@ -36,10 +35,6 @@ const OBSTACLE_TIMEOUT: Duration = Duration::from_mins(1);
 pub async fn run(client: &Client, mut args: AdoptArgs) -> Result<()> {
     if args.project.preview.is_some() {
         return Err(Failure::usage("adopt does not support --preview"));
-    }
-    if !has_format(client, Adoption::FORMAT).await? {
-        return Err(Failure::failed("adopt needs a cluster whose nodes are all upgraded")
-            .hint("swarmctl cluster upgrade"));
     }
     let name = match args.name.take().or(args.project.project_name.take()) {
         Some(name) => name,

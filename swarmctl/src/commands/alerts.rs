@@ -5,11 +5,7 @@ use swarm_proto::convert::WireField;
 use swarm_proto::v1;
 
 use crate::connection::client::Client;
-use crate::connection::older_managers::require_format;
 use crate::failure::{Failure, Result};
-
-/// The state format that introduced alert formats and test messages.
-const MIN_STATE_FORMAT: u32 = 14;
 
 pub async fn update(client: &Client, url: Option<String>, format: Option<AlertFormat>) -> Result<()> {
     if url.is_none() && format.is_none() {
@@ -19,14 +15,10 @@ pub async fn update(client: &Client, url: Option<String>, format: Option<AlertFo
     if is_removal && format.is_some() {
         return Err(Failure::usage("--alert-format cannot be used with --alert-webhook none"));
     }
-    let new_format = format.unwrap_or_default();
-    if keep_url || !new_format.is_default() {
-        require_format(client, MIN_STATE_FORMAT, "--alert-format").await?;
-    }
     let before = client.get_cluster().await?;
     let old_format = fetch_format(client, &before).await?;
     let url = url.filter(|_| !is_removal).unwrap_or_default();
-    let request = v1::SetAlertWebhookRequest { url, format: new_format.to_wire(), keep_url };
+    let request = v1::SetAlertWebhookRequest { url, format: format.unwrap_or_default().to_wire(), keep_url };
     let cluster = client.clusters().set_alert_webhook(request).await?.into_inner();
     if is_removal || format.is_some() {
         return Ok(());
@@ -44,7 +36,6 @@ pub async fn update(client: &Client, url: Option<String>, format: Option<AlertFo
 }
 
 pub async fn test(client: &Client) -> Result<()> {
-    require_format(client, MIN_STATE_FORMAT, "cluster test-alert").await?;
     let response = client.clusters().test_alert_webhook(v1::TestAlertWebhookRequest {}).await?.into_inner();
     let webhook = response.webhook.unwrap_or_default();
     let receiver = format!("{}/... (format {})", webhook.origin, AlertFormat::from(webhook.format()).name());
@@ -70,9 +61,9 @@ pub async fn fetch_format(client: &Client, cluster: &v1::Cluster) -> Result<Aler
     Ok(fetch_webhook(client, cluster).await?.format().into())
 }
 
-/// Returns the default value if there is no webhook, or if the managers support only the default format.
+/// Returns the default value if there is no webhook.
 async fn fetch_webhook(client: &Client, cluster: &v1::Cluster) -> Result<v1::AlertWebhook> {
-    if cluster.alert_webhook_origin.is_empty() || cluster.state_format < Some(MIN_STATE_FORMAT) {
+    if cluster.alert_webhook_origin.is_empty() {
         return Ok(v1::AlertWebhook::default());
     }
     Ok(client.clusters().get_alert_webhook(v1::GetAlertWebhookRequest {}).await?.into_inner())

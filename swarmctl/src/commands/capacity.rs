@@ -42,7 +42,7 @@ pub async fn run(client: &Client, args: CapacityArgs) -> Result<()> {
 }
 
 /// Returns a warning for each service that would not fit without the node, and for each database that could lose its
-/// quorum. The advice never fails a command, and older managers give none.
+/// quorum. The advice never fails a command.
 pub async fn node_loss_warnings(client: &Client, node_id: &str) -> Vec<String> {
     let request = v1::GetCapacityRequest { node: node_id.to_owned(), name: String::new() };
     match client.overview().get_capacity(request).await {
@@ -56,7 +56,6 @@ pub async fn node_loss_warnings(client: &Client, node_id: &str) -> Vec<String> {
                 shortfalls.chain(node.quorum_risks.iter().map(|it| format!("warning: {it}")))
             })
             .collect(),
-        Err(status) if status.code() == tonic::Code::Unimplemented => Vec::new(),
         Err(status) => vec![format!(
             "warning: cannot check whether the node's tasks fit elsewhere: {}",
             status.message()

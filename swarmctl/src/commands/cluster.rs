@@ -174,12 +174,6 @@ async fn renew_tunnel_keys(client: &Client, is_requested: bool) -> Result<()> {
 
 async fn set_image_retention(client: &Client, tags: Option<u32>) -> Result<()> {
     let Some(tags) = tags else { return Ok(()) };
-    crate::connection::older_managers::require_format(
-        client,
-        swarm_model::Image::INDEX_FORMAT,
-        "--image-retention",
-    )
-    .await?;
     client.clusters().set_image_retention(v1::SetImageRetentionRequest { tags }).await?;
     Ok(())
 }
@@ -376,10 +370,7 @@ async fn cluster_fields(client: &Client, with_id: bool) -> Result<Fields> {
         ("Services", cluster.services.to_string()),
         ("Tasks", cluster.tasks.to_string()),
         ("GatewayPool", cluster.gateway_pool),
-        (
-            "DataPathPort",
-            if cluster.data_port == 0 { "4789".to_owned() } else { cluster.data_port.to_string() },
-        ),
+        ("DataPathPort", cluster.data_port.to_string()),
         ("Encryption", encryption.to_owned()),
         ("Created", rfc3339(cluster.meta.map_or(0, |meta| meta.created_at))),
         ("Autolock", cluster.autolock.to_string()),

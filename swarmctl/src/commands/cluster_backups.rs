@@ -7,7 +7,6 @@ use super::recovery;
 use super::volume::backup::{parse_location, print_backups, schedule_problem};
 use crate::cli::{BackupPlaceArgs, ClusterBackupArgs};
 use crate::connection::client::Client;
-use crate::connection::older_managers::require_format;
 use crate::display::output::{format_duration, format_size};
 use crate::failure::{Failure, Result};
 
@@ -15,15 +14,12 @@ pub async fn run(client: &Client, args: ClusterBackupArgs) -> Result<()> {
     match &args.file {
         Some(file) if args.verify => return recovery::verify(file, args.identity.as_deref()),
         Some(file) => return recovery::backup(client, file, args.key_file, args.images).await,
-        None => require_format(client, BackupSchedule::DECLARED_FORMAT, "cluster backup --to").await?,
+        None => {}
     }
     if args.stop_schedule {
         client.clusters().set_backups(v1::SetClusterBackupsRequest { schedule: None }).await?;
         println!("scheduled backups of the cluster are disabled; existing backups are kept");
         return Ok(());
-    }
-    if args.images {
-        require_format(client, BackupSchedule::IMAGES_FORMAT, "images in a backup location").await?;
     }
     let settings = merge_settings(&args, fetch(client, None).await?.schedule)?;
     let sets_schedule = args.every.is_some() || args.keep.or(args.keep_daily).or(args.keep_weekly).is_some();
@@ -91,7 +87,6 @@ fn merge_settings(
 }
 
 pub async fn list(client: &Client, args: &BackupPlaceArgs) -> Result<()> {
-    require_format(client, BackupSchedule::DECLARED_FORMAT, "cluster backups").await?;
     let v1::ClusterBackups { schedule, rebuild, .. } = fetch(client, None).await?;
     if let Some(schedule) = schedule.as_ref().filter(|_| !args.quiet) {
         let to = schedule.place.clone().unwrap_or_default().to;

@@ -9,7 +9,6 @@ mod in_tasks;
 mod lifecycle;
 mod list;
 mod logs;
-mod older_clusters;
 mod one_off;
 pub mod progress_json;
 mod ps;

@@ -9,7 +9,6 @@ mod terminal;
 use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
 
-use swarm_model::empty_values::{self, unsets_variable};
 use swarm_pki::link;
 use swarm_proto::task_stream::Window;
 use swarm_proto::v1;
@@ -23,7 +22,6 @@ use tonic::Streaming;
 use crate::cli::detach_keys::DetachKeys;
 use crate::cli::{AttachArgs, ExecArgs};
 use crate::connection::client::Client;
-use crate::connection::older_managers::has_format;
 use crate::connection::task_stream::{TaskSender, disconnected_error, new_request_stream, send_to_task};
 use crate::failure::{Failure, FailureCode, Result};
 pub use await_task::{await_replica, await_task};
@@ -113,10 +111,7 @@ async fn start_command(
         return Err(Failure::usage("cannot use -t: stdin is not a terminal").hint("retry without -t"));
     }
     await_task(client, &task).await;
-    let mut env: Vec<String> = env.into_iter().flatten().collect();
-    if env.iter().any(|it| unsets_variable(it)) && !has_format(client, empty_values::FORMAT).await? {
-        env.retain(|entry| !unsets_variable(entry));
-    }
+    let env = env.into_iter().flatten().collect();
     let terminal = tty.then(|| window_size().unwrap_or(v1::WindowSize { columns: 80, rows: 24 }));
     let command = v1::ExecCommand { args: command, env, user, workdir, stdin: interactive, terminal };
     let begin = v1::BeginTaskStream { task, what: Some(What::Exec(command)) };

@@ -118,17 +118,12 @@ async fn list(client: &Client, kind: v1::FileKind, args: &ListArgs) -> Result<()
     print_list(&rows, args, "FullID", &["ID", "NAME", "VERSION", "CREATED", "UPDATED", "USED BY"])
 }
 
-fn current_version(file: &v1::FileObject) -> u64 {
-    let newest = file.versions.last().map_or(0, |version| version.number);
-    if file.current_version == 0 { newest } else { file.current_version }
-}
-
 fn file_row(file: &v1::FileObject, full: bool) -> Row {
     let meta = file.meta.unwrap_or_default();
     Row::default()
         .column("ID", "ID", short_id(&file.id, full))
         .column("NAME", "Name", file.name.clone())
-        .column("VERSION", "Version", current_version(file))
+        .column("VERSION", "Version", file.current_version)
         .column("CREATED", "CreatedAt", time_ago(meta.created_at))
         .column("UPDATED", "UpdatedAt", time_ago(meta.updated_at))
         .column("USED BY", "UsedBy", file.used_by.join(", "))
@@ -143,7 +138,7 @@ fn print_pretty(file: &v1::FileObject) {
     println!("Labels:         {}", join_labels(&file.labels));
     println!("Created:        {}", rfc3339(meta.created_at));
     println!("Updated:        {}", rfc3339(meta.updated_at));
-    println!("Version:        {}", current_version(file));
+    println!("Version:        {}", file.current_version);
     println!("Used by:        {}", file.used_by.join(", "));
     if file.kind() == v1::FileKind::Config {
         println!("Data:\n{}", String::from_utf8_lossy(&file.content));

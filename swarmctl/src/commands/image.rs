@@ -52,9 +52,6 @@ pub async fn run(client: &Client, command: ImageCommand) -> Result<()> {
 }
 
 async fn load(client: &Client, input: Option<PathBuf>, stack: Option<String>, quiet: bool) -> Result<()> {
-    if stack.is_some() {
-        crate::connection::older_managers::require_format(client, 14, "--stack").await?;
-    }
     let (reader, total): (Box<dyn AsyncRead + Send + Unpin>, Option<u64>) = match &input {
         Some(path) => {
             let open = |error: std::io::Error| Failure::unreadable(path.display(), error);

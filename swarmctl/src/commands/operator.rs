@@ -6,16 +6,12 @@ use swarm_proto::v1;
 use super::print_list;
 use crate::cli::{ListArgs, OperatorCommand, OperatorRole, OperatorTokenArgs, SetScopeArgs};
 use crate::connection::client::Client;
-use crate::connection::older_managers::require_format;
 use crate::display::output::{ANY_VALUE, Row, filter, rfc3339, short_id};
 use crate::failure::{Failure, Result};
 
 pub async fn create_token(client: &Client, args: OperatorTokenArgs) -> Result<()> {
     let OperatorTokenArgs { role, name, scope, ttl, quiet } = args;
     let scope = scope.to_wire()?;
-    if scope.is_some() {
-        require_format(client, Scope::FORMAT, "--stack").await?;
-    }
     let request = v1::InviteOperatorRequest {
         name: name.unwrap_or_default(),
         role: wire_role(role) as i32,
@@ -70,7 +66,6 @@ pub async fn set_scope(client: &Client, args: SetScopeArgs) -> Result<()> {
     let Some(scope) = args.scope.to_wire()? else {
         return Err(Failure::usage("--stack is required").cause("the flags replace the whole scope"));
     };
-    require_format(client, Scope::FORMAT, "--stack").await?;
     let request = v1::SetOperatorScopeRequest { operator: args.name, scope: Some(scope) };
     let operator = client.operators().set_scope(request).await?.into_inner();
     println!("{}", operator.name);

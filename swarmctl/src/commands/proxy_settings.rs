@@ -6,7 +6,6 @@ use swarm_proto::v1::set_proxy_request::{List, Ports};
 
 use crate::cli::{AcmeArgs, ProxyArgs};
 use crate::connection::client::Client;
-use crate::connection::older_managers::require_format;
 use crate::failure::Result;
 use crate::progress::route_urls::ProxyNodes;
 
@@ -21,7 +20,6 @@ pub async fn update(client: &Client, mut args: ProxyArgs, acme: AcmeArgs) -> Res
     set_options(client, args).await?;
     super::route::set_acme(client, acme).await?;
     if names.is_some() {
-        require_format(client, swarm_model::ProxySettings::DNS_FORMAT, "--dns-names").await?;
         client
             .clusters()
             .set_proxy(v1::SetProxyRequest { dns_names: names.map(list), ..Default::default() })
@@ -41,7 +39,6 @@ async fn set_options(client: &Client, args: ProxyArgs) -> Result<()> {
     if request == v1::SetProxyRequest::default() {
         return Ok(());
     }
-    require_format(client, 14, "proxy settings").await?;
     let moves = request.ports.is_some() || request.constraints.is_some();
     let options = options_of(client.clusters().set_proxy(request).await?.get_ref());
     for range in options.trusted_proxies.iter().filter(|range| range.prefix_len() == 0) {

@@ -49,14 +49,6 @@ pub async fn backup(client: &Client, path: &Path, key_file: Option<PathBuf>, ima
     }
     let header =
         reader.finish().map_err(|error| invalid_backup("the data received from the manager", &error))?;
-    if key_file.is_some() && header.unlock_key_id.is_empty() {
-        return Err(Failure::failed("the manager did not encrypt the backup")
-            .cause("the manager's swarmd version is too old"));
-    }
-    if images && header.images.is_none() {
-        return Err(Failure::failed("the manager did not include the images in the backup")
-            .cause("the manager's swarmd version is too old"));
-    }
     match file {
         Some(file) => file.finish()?,
         None => std::io::stdout().flush()?,
@@ -162,6 +154,10 @@ pub async fn restore(client: &Client, args: ClusterRestoreArgs) -> Result<()> {
     } = args;
     let [advertise_address, data_address] = [advertise_addr, data_path_addr].map(Option::unwrap_or_default);
     let begin = v1::RestoreBegin { advertise_address, data_address, wait_for_nodes, ..Default::default() };
+    if wait_for_nodes {
+        let daemon = client.local("cluster restore")?.status(v1::LocalStatusRequest {}).await?.into_inner();
+        swarm_client::require_supported_format(daemon.state_format)?;
+    }
     let backup = ClusterBackup::find(&file, &access).await?;
     println!("Restoring {}:", backup.name);
     backup.print();
@@ -189,11 +185,6 @@ pub async fn restore(client: &Client, args: ClusterRestoreArgs) -> Result<()> {
     }
     confirm(yes)?;
     let response = backup.restore(client.local("cluster restore")?, begin).await?;
-    if wait_for_nodes && !response.waits_for_nodes {
-        eprintln!(
-            "Warning: this node's swarmd is too old for --wait-for-nodes, so services with volumes do not wait."
-        );
-    }
     let node = response.status.unwrap_or_default().node_id;
     println!("Restored: this node ({node}) is the only manager, at {}.", response.address);
     if remove_workers {

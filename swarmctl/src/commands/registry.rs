@@ -96,11 +96,6 @@ async fn login(client: &Client, args: LoginArgs) -> Result<()> {
 
 async fn login_with_helper(client: &Client, request: v1::UpdateRegistryRequest) -> Result<()> {
     let helper = client.registries().update(request).await?.into_inner().credential_helper;
-    // An older manager ignores `credential_helper` in the request, and returns it empty.
-    if helper.is_empty() {
-        return Err(Failure::failed("the leader's version does not support --credential-helper")
-            .hint("upgrade all managers, then log in again"));
-    }
     println!("Login Succeeded");
     eprintln!(
         "The leader renews this login automatically with the credential helper. Install \

@@ -190,9 +190,8 @@ fn warn_about_backups(name: &str, volumes: &[v1::Volume]) {
             continue;
         }
         println!(
-            "Relocating pauses the scheduled backups of volume {volume} (unless a manager still \
-             runs an older swarmd). To restore the newest backup afterwards: swarmctl service scale \
-             {name}=0; swarmctl volume restore {volume}; then scale the service up again."
+            "Relocating pauses the scheduled backups of volume {volume}. To restore the newest backup afterwards: \
+             swarmctl service scale {name}=0; swarmctl volume restore {volume}; then scale the service up again."
         );
     }
 }

@@ -9,7 +9,6 @@ use swarm_proto::v1;
 
 use crate::cli::{AcmeArgs, ListArgs, RouteCommand};
 use crate::connection::client::Client;
-use crate::connection::older_managers::{require_format, require_format_13};
 use crate::display::output::{ANY_VALUE, Format, Row, filter, print, relative_time, rfc3339};
 use crate::failure::{Failure, Result};
 use crate::progress::route_urls::ProxyNodes;
@@ -22,7 +21,6 @@ const MAX_ROOTS_BYTES: usize = 32 << 10;
 const MAX_CREDENTIALS_BYTES: usize = 16 << 10;
 
 pub async fn run(client: &Client, command: RouteCommand) -> Result<()> {
-    require_format_13(client, "routes").await?;
     match command {
         RouteCommand::Ls(args) => list(client, &args).await,
         RouteCommand::Renew { host } => {
@@ -46,14 +44,7 @@ pub async fn set_acme(client: &Client, args: AcmeArgs) -> Result<()> {
         eab_key_id: args.acme_eab_kid,
         eab_key: read("--acme-eab-key-file", args.acme_eab_key_file)?,
     };
-    if request.dns_provider.is_some() || request.dns_credentials.is_some() {
-        require_format(client, 14, "--acme-dns").await?;
-    }
-    if request.eab_key_id.is_some() || request.eab_key.is_some() {
-        require_format(client, 14, "--acme-eab-kid").await?;
-    }
     if request != v1::SetAcmeRequest::default() {
-        require_format_13(client, "ACME certificates").await?;
         client.routes().set_acme(request).await?;
     }
     Ok(())

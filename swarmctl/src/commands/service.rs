@@ -14,8 +14,8 @@ use crate::cli::flags::{self, CreateFlags, Mode, UpdateFlags};
 use crate::cli::load_policy;
 use crate::cli::{ListArgs, ServiceCommand, WaitArgs};
 use crate::connection::client::Client;
+use crate::connection::registry_auth;
 use crate::connection::wait_until::WaitUntil;
-use crate::connection::{older_managers, registry_auth};
 use crate::display::output::{ANY_VALUE, Row, filter, short_id};
 use crate::failure::{Failure, FailureCode, Result};
 use crate::progress::Goal;
@@ -215,7 +215,6 @@ async fn rollback(
 }
 
 async fn wake_all(client: &Client, names: &[String], wait: &WaitArgs) -> Result<()> {
-    older_managers::require_format(client, 14, "sleeping services").await?;
     let mut woken = Vec::new();
     for name in names {
         woken.push(wake(client, name).await?);
@@ -229,7 +228,6 @@ async fn wake_all(client: &Client, names: &[String], wait: &WaitArgs) -> Result<
 }
 
 async fn promote(client: &Client, name: &str, wait: &WaitArgs) -> Result<()> {
-    older_managers::require_format_13(client, "canary updates").await?;
     let request = v1::PromoteServiceRequest { service: name.to_owned() };
     let response = client.services().promote(request).await?.into_inner();
     let service = response.service.ok_or_else(Failure::missing_service)?;

@@ -23,7 +23,6 @@ use crate::failure::{Failure, FailureCode, Result};
 use volumes::{Inventory, VolumePair};
 
 pub async fn run(client: &Client, args: &StackRestoreArgs) -> Result<()> {
-    crate::connection::older_managers::require_format(client, 14, "stack restore").await?;
     let (target, source) = (&args.name, args.of.as_ref().unwrap_or(&args.name));
     let services = client.list_services().await?;
     let inventory = Inventory {
@@ -73,7 +72,7 @@ pub async fn run(client: &Client, args: &StackRestoreArgs) -> Result<()> {
         &identity,
         args.purge,
     );
-    hold.run(request, &advice, async |_| restore_volumes(restore, steps.len()).await).await?;
+    hold.run(request, &advice, async || restore_volumes(restore, steps.len()).await).await?;
     println!("stack {target} was restored from the backups of stack {source}");
     Ok(())
 }
@@ -212,9 +211,7 @@ async fn check_host_paths(
     volumes: &[v1::Volume],
     allow_partial: bool,
 ) -> Result<Vec<Step>> {
-    if steps.is_empty()
-        || !crate::connection::older_managers::has_format(client, swarm_model::TrashTerms::FORMAT).await?
-    {
+    if steps.is_empty() {
         return Ok(steps);
     }
     let host_path =

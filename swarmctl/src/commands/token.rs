@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use swarm_model::{OidcRule, Scope};
+use swarm_model::OidcRule;
 use swarm_proto::v1;
 
 use super::for_each_name;
@@ -12,7 +12,6 @@ use super::operator::{
 use crate::cli::{CreateTokenArgs, ListArgs, TokenCommand};
 use crate::connection::client::Client;
 use crate::connection::oidc::{AUDIENCE_ENV_VAR, OIDC_ENV_VAR};
-use crate::connection::older_managers::require_format;
 use crate::connection::selection_variables::HOST_ENV_VAR;
 use crate::connection::token_login::TOKEN_ENV_VAR;
 use crate::display::output::{rfc3339, short_id};
@@ -49,7 +48,6 @@ async fn create(client: &Client, args: CreateTokenArgs) -> Result<()> {
         life_ms: life.map_or(0, |life| u64::try_from(life.as_millis()).unwrap_or(u64::MAX)),
         oidc,
     };
-    require_format(client, Scope::FORMAT, "reusable tokens").await?;
     let response = client.operators().create_token(request).await?.into_inner();
     let account = response.operator.unwrap_or_default();
     if let Some(rule) = oidc_rule(&account) {

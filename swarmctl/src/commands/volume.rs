@@ -110,15 +110,7 @@ async fn list_all(client: &Client) -> Result<Vec<v1::Volume>> {
     let (volumes, unregistered) =
         tokio::join!(client.list_volumes(), api.list_unregistered(v1::ListVolumesRequest {}));
     let mut volumes = volumes?;
-    match unregistered {
-        // An older manager or leader does not support this call.
-        Err(status)
-            if matches!(
-                status.code(),
-                Code::Unimplemented | Code::PermissionDenied | Code::FailedPrecondition
-            ) => {}
-        response => volumes.extend(response?.into_inner().volumes),
-    }
+    volumes.extend(unregistered?.into_inner().volumes);
     volumes.sort_by(|one, other| one.name.cmp(&other.name));
     volumes.dedup_by(|one, other| one.name == other.name);
     Ok(volumes)

@@ -118,12 +118,8 @@ async fn has_same_files(client: &Client, request: v1::ComparePaths) -> Option<An
     let first_message = v1::ToTask { message: Some(v1::to_task::Message::Begin(first_message)) };
     let requests = futures_util::stream::iter([first_message]).chain(futures_util::stream::pending());
     let mut responses = match client.task_streams().copy(requests).await {
-        // The caller is not an admin, or the cluster is too old for host paths.
-        Err(status)
-            if matches!(status.code(), tonic::Code::PermissionDenied | tonic::Code::InvalidArgument) =>
-        {
-            return Some(Answer::OtherFiles);
-        }
+        // The caller is not an admin.
+        Err(status) if status.code() == tonic::Code::PermissionDenied => return Some(Answer::OtherFiles),
         responses => responses.ok()?.into_inner(),
     };
     let mut replaced = Vec::new();

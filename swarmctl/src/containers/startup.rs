@@ -256,8 +256,8 @@ fn meets(state: &ProjectState, container: &Container<'_>, condition: Condition) 
 }
 
 /// Stops the services whose containers have all exited. Starting a stopped service keeps its containers' files,
-/// whereas running it again by force would not. Returns whether there were any.
-pub async fn stop_exited(client: &Client, stack: &str, names: &[String], timeout: Duration) -> Result<bool> {
+/// whereas running it again by force would not.
+pub async fn stop_exited(client: &Client, stack: &str, names: &[String], timeout: Duration) -> Result<()> {
     let state = super::fetch(client, stack).await?;
     let has_exited = |service: &&v1::Service| {
         let tasks = state.tasks_of(service);
@@ -268,7 +268,7 @@ pub async fn stop_exited(client: &Client, stack: &str, names: &[String], timeout
             && tasks.clone().any(has_exited_by_itself)
     };
     let exited: Vec<_> = names.iter().filter_map(|name| state.service(name)).filter(has_exited).collect();
-    stop_silently(client, stack, &exited, timeout).await.map(|()| !exited.is_empty())
+    stop_silently(client, stack, &exited, timeout).await
 }
 
 /// After a failure, keeps the services that have no container from starting later without a command.

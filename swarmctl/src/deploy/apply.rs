@@ -12,7 +12,7 @@ use super::progress::{self, FollowUntil, Rollout};
 use super::project_paths::{self, fallback, remote};
 use super::seed_volumes::edits::{confirm_deliveries, copy_edits};
 use super::summary::print_summary;
-use super::{colocated_members, intent, older_clusters, preview, renewals, seed_volumes, up_options};
+use super::{colocated_members, intent, preview, renewals, seed_volumes, up_options};
 use crate::cli::{DeployArgs, WaitArgs};
 use crate::connection::client::Client;
 use crate::containers::startup::{self, StartGoal, Startup};
@@ -103,27 +103,19 @@ pub(super) async fn send(
     exited: Exited,
     wait: &WaitArgs,
 ) -> Result<v1::DeployStackResponse> {
-    let PreparedDeployment { request, current, changes, .. } = prepared;
-    request.tasks.iter_mut().for_each(|it| it.set_exited(exited));
-    let (own_reruns, has_reruns) = match request.tasks {
-        Some(_) => (Vec::new(), exited != Exited::Keep && !prepared.reruns.is_empty()),
-        None => {
-            older_clusters::run_exited(client, request, (current.as_ref(), changes), exited, wait.timeout)
-                .await?
-        }
-    };
+    let PreparedDeployment { request, current, .. } = prepared;
+    request.tasks.get_or_insert_default().set_exited(exited);
+    let has_reruns = exited != Exited::Keep && !prepared.reruns.is_empty();
     // The request confirms a rollback, so that the managers do not try the failed release again.
     let is_final =
         |it: &v1::Stack| !matches!(it.state(), v1::stack::State::Failed | v1::stack::State::RolledBack);
-    let mut response = match current.clone().filter(|it| prepared.is_unchanged && !has_reruns && is_final(it))
-    {
+    let response = match current.clone().filter(|it| prepared.is_unchanged && !has_reruns && is_final(it)) {
         stack @ Some(_) => v1::DeployStackResponse { stack, ..Default::default() },
         None => {
             let request = v1::DeployStackRequest { dry_run: false, keep_failed, ..request.clone() };
             client.stacks().deploy(request).await.map_err(deployment_failure)?.into_inner()
         }
     };
-    response.reruns.extend(own_reruns);
     for name in response.reruns.iter().filter(|_| exited == Exited::Rerun && !wait.quiet) {
         eprintln!("{name} has exited and runs again");
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use swarm_model::terminal_text;
-use swarm_proto::{legacy, v1};
+use swarm_proto::v1;
 
 use crate::cli::WaitArgs;
 use crate::connection::client::Client;
@@ -74,7 +74,10 @@ fn status_time(task: &v1::Task) -> u64 {
 ///
 /// `started_at` is the start of the deployment on the managers' clock.
 pub async fn last_log_lines(client: &Client, stack: &v1::Stack, started_at: u64) -> String {
-    let Some(service) = legacy::failed_service(stack) else { return String::new() };
+    let service = stack.failed_service();
+    if service.is_empty() {
+        return String::new();
+    }
     let mut lines = VecDeque::new();
     // After a timeout or an error, the lines received so far are still shown.
     let _ =

@@ -12,12 +12,9 @@ use super::project_paths::remote::RemotePath;
 use super::project_paths::{self, MountHolds, PathActions};
 use super::seed_volumes::edits::PendingEdits;
 use super::seed_volumes::{self, VolumeSeed, Volumes, Workspace};
-use super::{
-    intent, name_clash, older_clusters, refresh, request, run_mounts, secret_commands, traefik, up_options,
-};
+use super::{intent, name_clash, refresh, request, run_mounts, secret_commands, traefik, up_options};
 use crate::cli::{Pull, StackSpecArgs};
 use crate::connection::client::Client;
-use crate::connection::older_managers;
 use crate::failure::{Failure, Result};
 
 /// A deployment request, and the changes that it would make.
@@ -86,7 +83,6 @@ pub async fn prepare(
         stack.apply_exact_defaults(&project.project_name).map_err(super::project::to_failure)?;
     }
     up_options::apply(client, stack_args, &project, &mut stack).await?;
-    older_managers::adapt_stack(client, &mut stack).await?;
     let reservation = match purpose {
         BuildPurpose::Plan(_) => Reservation::default(),
         BuildPurpose::Deployment | BuildPurpose::Store => {
@@ -146,8 +142,7 @@ async fn build_and_plan(
     let is_deployment = matches!(purpose, BuildPurpose::Deployment);
     provide_images(client, stack_args, &project, &mut stack, purpose, quiet).await?;
     let intent = intent::task_intent(&stack, stack_args, services, &host_paths.remounted_services);
-    let mut request = dry_run_request(stack_args, services, &project, &mut stack);
-    request.tasks = older_clusters::adapt_intent(client, &mut stack, intent).await?;
+    let mut request = dry_run_request(stack_args, services, &project, &mut stack, intent);
     let (mut workspace, conversion) =
         (Workspace::new(&project, stack_args.merge_local_files), &host_paths.conversion);
     // A transient mount may become an upload, which leaves the data in its directory.
@@ -162,7 +157,8 @@ async fn build_and_plan(
         let spec = request.spec.unwrap_or_default();
         conversion.run(client, &mut workspace, (&stack, &spec), &mut volumes, holds).await?;
     }
-    let response = plan(client, stack_args, &mut stack, &mut request, &volumes).await?;
+    let response =
+        request::dry_run(client, &mut stack, &mut request, stack_args.images.pull, &volumes).await?;
     if is_deployment && project.preview.is_some() {
         preview::check_not_removed(&project.project_name, response.stack.as_ref())?;
     }
@@ -249,27 +245,13 @@ pub(super) fn check_run_changes(
     Ok(())
 }
 
-/// Completes `request`, and returns the result of its dry run.
-async fn plan(
-    client: &Client,
-    stack_args: &StackSpecArgs,
-    stack: &mut cluster::Stack,
-    request: &mut v1::DeployStackRequest,
-    volumes: &Volumes,
-) -> Result<v1::DeployStackResponse> {
-    let plan = request::dry_run(client, stack, request, stack_args.images.pull, volumes).await?;
-    match request.tasks {
-        Some(_) => Ok(plan),
-        None => older_clusters::complete_plan(client, &stack_args.up, stack, request, plan).await,
-    }
-}
-
 /// Returns a request whose spec has no objects yet.
 fn dry_run_request(
     stack_args: &StackSpecArgs,
     services: &[String],
     project: &Project,
     stack: &mut cluster::Stack,
+    intent: v1::TaskIntent,
 ) -> v1::DeployStackRequest {
     let preview = project.preview.as_ref().map(|preview| preview::wire_spec(preview, preview.ttl));
     v1::DeployStackRequest {
@@ -279,7 +261,7 @@ fn dry_run_request(
         keep_removed: !stack_args.remove_orphans || !services.is_empty(),
         keep: std::mem::take(&mut stack.inactive_services),
         keep_failed: false,
-        tasks: None,
+        tasks: Some(intent),
         version: 0,
         ask_registries: stack_args.images.pull == Pull::Always,
         list_image_volumes: false,

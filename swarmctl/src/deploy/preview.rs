@@ -16,7 +16,6 @@ use tonic::Code;
 use super::seed_volumes;
 use crate::cli::{PreviewArgs, ProjectArgs, StackSpecArgs};
 use crate::connection::client::Client;
-use crate::connection::older_managers;
 use crate::failure::{Failure, FailureCode, Result};
 use crate::progress::route_urls::ProxyNodes;
 pub use base_images::use_own_base_images;
@@ -81,11 +80,9 @@ pub fn print_url(preview: &Preview) {
     }
 }
 
-/// Returns the stack of the project's preview, if it exists. Fails if the managers do not support previews, or if the
-/// name is taken. Changes nothing.
+/// Returns the stack of the project's preview, if it exists. Fails if the name is taken. Changes nothing.
 pub async fn check(client: &Client, project: &Project) -> Result<Option<v1::Stack>> {
     let Some(preview) = &project.preview else { return Ok(None) };
-    older_managers::require_previews(client, &preview.stack()).await?;
     let (stack, deadline) = (preview.stack(), Instant::now() + REMOVAL_TIMEOUT);
     loop {
         match find(client, &stack, &preview.name).await? {

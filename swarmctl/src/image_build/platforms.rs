@@ -6,27 +6,15 @@ use swarm_proto::v1;
 
 use super::progress::BuildDisplay;
 use crate::connection::client::Client;
-use crate::connection::older_managers::require_format;
 use crate::failure::{Failure, Result};
 
 async fn plan(client: &Client, listed: &str, services: Vec<v1::ServiceSpec>) -> Result<v1::BuildPlan> {
-    if listed.contains(',') {
-        require_format(client, swarm_model::Image::INDEX_FORMAT, "images with several platforms").await?;
-    }
     let listed =
         BTreeSet::from_iter(listed.split(',').map(str::trim).filter(|it| !it.is_empty()).map(str::to_owned));
     if !listed.is_empty() && services.is_empty() {
         return Ok(v1::BuildPlan { required: Vec::from_iter(listed), ..Default::default() });
     }
-    let plan = match client.images().plan_build(v1::PlanBuildRequest { services }).await {
-        // Older managers deny a call that they do not know. If the caller may not build, the build says so.
-        Err(status)
-            if matches!(status.code(), tonic::Code::Unimplemented | tonic::Code::PermissionDenied) =>
-        {
-            v1::BuildPlan::default()
-        }
-        plan => plan?.into_inner(),
-    };
+    let plan = client.images().plan_build(v1::PlanBuildRequest { services }).await?.into_inner();
     if listed.is_empty() {
         return Ok(plan);
     }

@@ -15,7 +15,7 @@ use super::reruns::{self, depends_on, is_sidecar_of, sort_by_dependencies};
 use crate::cli::flags::Mode;
 use crate::cli::{StopTimeout, WaitArgs};
 use crate::connection::client::Client;
-use crate::connection::{older_managers, task_stream};
+use crate::connection::task_stream;
 use crate::failure::{Failure, FailureCode, Result};
 use crate::progress::{self, Goal};
 
@@ -27,8 +27,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub async fn stop(client: &Client, names: &[String], wait: &WaitArgs) -> Result<()> {
     let mut remaining = select_services(client, names, |other, it| is_sidecar_of(&other.spec, it)).await?;
-    // Newer managers delay a service's stop until its dependents, if marked as stopped first, have exited.
-    let managers_keep_order = older_managers::has_format_14(client).await?;
+    // The managers delay a service's stop until its dependents, if marked as stopped first, have exited.
     let mut marked = Vec::new();
     while !remaining.is_empty() {
         let is_needed = |it: &Selected| remaining.iter().any(|other| depends_on(&other.spec, &it.spec));
@@ -37,22 +36,9 @@ pub async fn stop(client: &Client, names: &[String], wait: &WaitArgs) -> Result<
             std::mem::swap(&mut now, &mut later);
         }
         marked.extend(mark_stopped(client, &now).await?);
-        if managers_keep_order && !later.is_empty() {
-            remaining = later;
-            continue;
-        }
-        let waited = wait_until_stopped(client, &std::mem::take(&mut marked), wait).await;
-        if waited.is_err() && !later.is_empty() {
-            let names: Vec<&str> = later.iter().map(|it| it.service.name()).collect();
-            eprintln!(
-                "warning: these services were not stopped: {0}; to stop them: swarmctl stop {0}",
-                names.join(" ")
-            );
-        }
-        waited?;
         remaining = later;
     }
-    Ok(())
+    wait_until_stopped(client, &marked, wait).await
 }
 
 /// Whether a service starts although an interrupted restore has replaced only some of its data.
@@ -72,11 +58,10 @@ pub async fn start_with(
     policy: MixedDataPolicy,
     wait: &WaitArgs,
 ) -> Result<()> {
-    let reruns_dependencies = older_managers::has_format_14(client).await?;
     let is_required = |Selected { service, spec: other, .. }: &Selected, selected: &v1::ServiceSpec| {
         let required = selected.depends_on.iter().any(|it| it.required && it.service == other.name);
         let is_attached = is_sidecar_of(other, selected) || is_sidecar_of(selected, other);
-        required && reruns_dependencies || service.is_stopped() && (required || is_attached)
+        required || service.is_stopped() && is_attached
     };
     // Specs are updated in dependency order without waiting, because the managers delay dependent tasks.
     let selected = select_services(client, names, is_required).await?;
@@ -182,12 +167,8 @@ async fn kill_and_stop(
     tasks: &[v1::Task],
     wait: &WaitArgs,
 ) -> Result<()> {
-    let has_stop_timeouts = older_managers::has_format_14(client).await?;
-    let preparation = match has_stop_timeouts {
-        true => What::SetStopTimeout(v1::SetStopTimeout::default()),
-        false => signal_request("STOP"),
-    };
-    let (denied, unreached): (Vec<_>, Vec<_>) = send_to_each(client, tasks, preparation)
+    let no_grace_period = What::SetStopTimeout(v1::SetStopTimeout::default());
+    let (denied, unreached): (Vec<_>, Vec<_>) = send_to_each(client, tasks, no_grace_period.clone())
         .await
         .into_iter()
         .partition(|failure| failure.code == FailureCode::NotAllowed);
@@ -198,8 +179,7 @@ async fn kill_and_stop(
     let marked = marked.await;
     for Selected { spec, .. } in selected.iter().filter(|_| marked.is_err()) {
         let own = Vec::from_iter(tasks.iter().filter(|it| it.service_name == spec.name).cloned());
-        let undo = if has_stop_timeouts { own_grace_period(spec) } else { signal_request("CONT") };
-        send_to_each(client, &own, undo).await;
+        send_to_each(client, &own, own_grace_period(spec)).await;
     }
     let stopped = marked?;
     // A task that waits for its dependants or for open requests must do no more work.
@@ -208,9 +188,9 @@ async fn kill_and_stop(
     let names: Vec<String> = selected.iter().map(|it| it.spec.name.clone()).collect();
     super::stop_timeout::set(client, &names, StopTimeout { stop_timeout: Some(0), min_stop_timeout: None })
         .await?;
-    stream::iter(tasks)
-        .for_each_concurrent(MAX_PARALLEL_REQUESTS, |task| end_grace_period(client, task))
-        .await;
+    // The agent kills the tasks. A task that dies before its agent receives the stop counts as failed and loses its
+    // files. Errors are ignored, because a task may have exited already.
+    send_to_each(client, tasks, no_grace_period).await;
     unreached.iter().for_each(|failure| eprintln!("warning: {}", failure.to_one_line()));
     let mut waiting = std::pin::pin!(wait_until_stopped(client, &stopped, wait));
     if let Ok(result) = tokio::time::timeout(KILL_TIMEOUT, &mut waiting).await {
@@ -218,16 +198,6 @@ async fn kill_and_stop(
     }
     send_signal(client, tasks, "KILL").await;
     waiting.await
-}
-
-/// Sets the stop timeout to zero, so that the agent kills the task. A task that dies before its agent receives the stop
-/// counts as failed and loses its files. Errors are ignored, because the task may have exited already.
-async fn end_grace_period(client: &Client, task: &v1::Task) {
-    let action = What::SetStopTimeout(v1::SetStopTimeout::default());
-    // Older swarmd versions cannot set a stop timeout, so send SIGKILL instead.
-    if task_stream::send_request(client, task.id.clone(), action).await.is_err() {
-        send_signal(client, std::slice::from_ref(task), "KILL").await;
-    }
 }
 
 fn is_kill_signal(signal: &str) -> bool {
@@ -243,12 +213,8 @@ fn own_grace_period(spec: &v1::ServiceSpec) -> What {
     })
 }
 
-fn signal_request(signal: &str) -> What {
-    What::Signal(v1::SignalTask { signal: signal.to_owned() })
-}
-
 async fn send_signal(client: &Client, tasks: &[v1::Task], signal: &str) -> Vec<Failure> {
-    send_to_each(client, tasks, signal_request(signal)).await
+    send_to_each(client, tasks, What::Signal(v1::SignalTask { signal: signal.to_owned() })).await
 }
 
 /// Returns the failures.
@@ -284,13 +250,6 @@ async fn mark_stopped(client: &Client, selected: &[Selected]) -> Result<Vec<v1::
 
 async fn wait_until_stopped(client: &Client, services: &[v1::Service], wait: &WaitArgs) -> Result<()> {
     for service in services.iter().filter(|_| !wait.detach) {
-        if !service.is_stopped() {
-            return Err(Failure::failed(
-                "the managers do not support stopped services, because they run an older version of \
-                 swarmd",
-            )
-            .hint("upgrade swarmd on all nodes"));
-        }
         progress::wait(client, service, Goal::Stopped, wait).await?;
     }
     Ok(())

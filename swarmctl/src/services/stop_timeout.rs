@@ -39,7 +39,7 @@ pub async fn stop(client: &Client, names: &[String], timeout: StopTimeout, wait:
 }
 
 /// Sets the timeout for the tasks of the services and of their sidecars. A task that does not accept it, e.g. on a node
-/// with an older version, only causes a warning, because its service must still be able to stop.
+/// that is down, only causes a warning, because its service must still be able to stop.
 pub async fn set(client: &Client, names: &[String], timeout: StopTimeout) -> Result<()> {
     if let Some((sender, watch)) = TimeoutSender::start(client, names, timeout).await? {
         tokio::spawn(sender.follow(watch));
@@ -103,7 +103,7 @@ impl TimeoutSender {
         let Err(failure) = task_stream::send_request(&self.client, task.id.clone(), action).await else {
             return true;
         };
-        // Older managers reject a task without a container, and all managers reject a task that has just ended.
+        // A task that is not running yet gets another request. A task that has just ended needs no warning.
         if !task.has_container() || self.get(task).await.is_none_or(|it| it.has_ended()) {
             return false;
         }

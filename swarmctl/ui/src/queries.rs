@@ -28,10 +28,7 @@ pub struct ListedImage {
 pub async fn volumes(cluster: ClusterWatcher) -> Result<Vec<v1::Volume>, QueryError> {
     let mut client = cluster.api.volumes();
     let mut volumes = cluster.query(client.list(v1::ListVolumesRequest::default())).await?.volumes;
-    // Older managers do not support this call.
-    if let Ok(more) = cluster.query(client.list_unregistered(v1::ListVolumesRequest::default())).await {
-        volumes.extend(more.volumes);
-    }
+    volumes.extend(cluster.query(client.list_unregistered(v1::ListVolumesRequest::default())).await?.volumes);
     volumes.sort_by(|one, other| one.name.cmp(&other.name));
     volumes.dedup_by(|one, other| one.name == other.name);
     Ok(volumes)

@@ -2,6 +2,8 @@
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use swarm_model::terminal_text::is_terminal_control;
+pub use swarm_model::terminal_text::strip as sanitize;
 
 /// The maximum age of a time that is shown with its weekday. For an older time, the weekday is ambiguous.
 const WEEKDAY_MAX_AGE_SECONDS: i64 = 6 * 24 * 3600;
@@ -105,15 +107,6 @@ pub fn pluralize(number: usize, noun: &str) -> String {
     format!("{} {noun}{}", format_count(number), if number == 1 { "" } else { "s" })
 }
 
-/// Removes escape sequences, control characters and bidirectional controls, with which untrusted text could deceive.
-pub fn sanitize(text: &str) -> String {
-    let printable = anstream::adapter::strip_str(text).to_string();
-    printable
-        .chars()
-        .filter(|c| *c == '\t' || *c == '\n' || !(c.is_control() || is_bidi_control(*c)))
-        .collect()
-}
-
 /// Like [`sanitize`], for a list of changed fields. The managers hide variables and commands in it, but not labels and
 /// log options. The end of a value is not marked, so the text ends before the first such value.
 pub fn sanitize_changes(text: &str) -> String {
@@ -126,13 +119,17 @@ pub fn sanitize_changes(text: &str) -> String {
     }
 }
 
-/// Whether a command has no control or bidirectional characters, and therefore displays exactly as it runs.
-pub fn is_printable(command: &str) -> bool {
-    !command.chars().any(|c| c.is_control() || is_bidi_control(c))
+/// Removes a service's revision number from the stored reason of a failed update, where it would pass for the stack's.
+pub fn without_service_revision(reason: &str) -> String {
+    let parts = reason.split_once("update to revision ").and_then(|(before, rest)| {
+        Some((before, rest.trim_start_matches(|c: char| c.is_ascii_digit()).strip_prefix(" failed: ")?))
+    });
+    parts.map_or_else(|| reason.to_owned(), |(before, cause)| format!("{before}{cause}"))
 }
 
-fn is_bidi_control(c: char) -> bool {
-    matches!(c, '\u{200e}' | '\u{200f}' | '\u{061c}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+/// Whether a command has no control or bidirectional characters, and therefore displays exactly as it runs.
+pub fn is_printable(command: &str) -> bool {
+    !command.chars().any(|c| c.is_control() || is_terminal_control(c))
 }
 
 #[cfg(test)]

@@ -137,7 +137,7 @@ fn keep_tasks_images_and_data(cluster: &Cluster) {
     assert_eq!(std::fs::read_to_string(copied).unwrap(), "done\n");
     assert_eq!(ok("run -T web busybox seq 500000").lines().count(), 500_000);
     ok("run -d web");
-    assert_eq!(cluster.ctl_ok("service ls -q --filter name=shop-web-run").lines().count(), 1);
+    assert_eq!(cluster.ctl_ok("service ls -q --filter name=shop_web-run").lines().count(), 1);
 }
 
 #[test]

@@ -53,7 +53,7 @@ async fn a_reconnection_drops_a_partial_batch_and_reports_missed_removals_even_i
 }
 
 #[tokio::test]
-async fn older_managers_give_each_change_or_whole_states() {
+async fn a_stream_without_batches_gives_each_change_or_whole_states() {
     for (needs_each_change, expected) in [(true, "ab"), (false, "c")] {
         let streams = [vec![task("a"), Event::Synced(true), task("b")], vec![task("c"), Event::Synced(true)]];
         let mut watch = open(streams, needs_each_change).await.unwrap();

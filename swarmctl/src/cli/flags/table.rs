@@ -14,7 +14,7 @@ type Spec = v1::ServiceSpec;
 struct FlagDefinition {
     name: &'static str,
     short: Option<char>,
-    /// The flag's names in earlier releases, which `service create` and `run` still accept.
+    /// Docker's other names for the flag, which `service create` and `run` accept.
     aliases: &'static [&'static str],
     /// The value's placeholder in the help text.
     value_name: &'static str,
@@ -127,7 +127,7 @@ static DEFINITIONS: &[FlagDefinition] = &[
         |spec, text| { spec.schedule.get_or_insert_default().overlap = parse::schedule_overlap(text)? as i32; Ok(()) }),
     // The container's process.
     value_flag("entrypoint", "COMMAND", "Override the image's entrypoint; '' for none",
-        |spec, text| { container(spec).entrypoint = parse::entrypoint(text); Ok(()) }),
+        |spec, text| { container(spec).entrypoint = parse::entrypoint(text)?; Ok(()) }),
     list_flag("env", ("KEY=VALUE", "KEY"), "Environment variable; templates such as {{.Task.Slot}} are expanded",
         |spec, text| { if let Some(it) = parse::container_env(text)? { upsert_variable(&mut container(spec).env, it); } Ok(()) },
         |spec, key| remove_matching(&mut container(spec).env, |entry| variable_name(entry) == key)).short('e'),
@@ -201,7 +201,7 @@ static DEFINITIONS: &[FlagDefinition] = &[
         |spec, text| { spec.session_affinity = parse::session_affinity(text)? as i32; Ok(()) }),
     list_flag("host", ("NAME:ADDRESS", "NAME"), "Entry for /etc/hosts; the special address host-gateway resolves to the task's node and requires the admin role",
         |spec, text| { upsert(&mut container(spec).hosts, parse::host_entry(text)?, |a, b| a == b); Ok(()) },
-        |spec, name| remove_matching(&mut container(spec).hosts, |host| host.name == name || format!("{}:{}", host.name, host.address) == name)).aliases(&["add-host", "host-entry"]),
+        |spec, name| remove_matching(&mut container(spec).hosts, |host| host.name == name || format!("{}:{}", host.name, host.address) == name)).aliases(&["add-host"]),
     list_flag("dns", ("ADDRESS", "ADDRESS"), "DNS server to use instead of the node's",
         |spec, text| { upsert(&mut container(spec).dns, text.to_owned(), |a, b| a == b); Ok(()) },
         |spec, text| remove_matching(&mut container(spec).dns, |old| old == text)),

@@ -137,7 +137,7 @@ async fn deletable_volumes(
     Ok(names)
 }
 
-pub async fn remove_volumes(client: &Client, volumes: Vec<String>, purge: bool) -> Result<()> {
+async fn remove_volumes(client: &Client, volumes: Vec<String>, purge: bool) -> Result<()> {
     if volumes.is_empty() {
         return Ok(());
     }

@@ -49,20 +49,8 @@ pub async fn run(client: &Client, project: &ProjectArgs, args: &ComposeEventsArg
             return Ok(());
         }
         watch.refresh().await?;
-        let tasks = Vec::from_iter(
-            watch.tasks.values().map(|it| with_known_restarts(it, deployed.state.task(&it.id))),
-        );
-        deployed.state = ProjectState::new(&deployed.state.stack, watch.services.values(), &tasks);
+        deployed.state = ProjectState::from_watch(&deployed.state.stack, &watch);
     }
-}
-
-/// Before state format 16, a task that has ended has no restart count, which would look like another start.
-fn with_known_restarts(task: &v1::Task, before: Option<&v1::Task>) -> v1::Task {
-    let mut task = task.clone();
-    if let Some(before) = before.filter(|_| task.has_ended()) {
-        task.status.get_or_insert_default().restarts.get_or_insert(before.container_restarts());
-    }
-    task
 }
 
 fn events_of(state: &ProjectState, container: &Container<'_>) -> Vec<ContainerEvent> {

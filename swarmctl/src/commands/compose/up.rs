@@ -6,19 +6,18 @@ use swarm_client::container::is_one_off;
 
 use super::deployed::DeployedServices;
 use super::foreground;
-use super::older_clusters::remove_anonymous_volumes;
 use super::remove::remove_services;
 use crate::cli::{ProjectArgs, ProjectFiles, TransientServices, UpArgs, UpOptions, WaitArgs};
 use crate::commands::stack::plan;
 use crate::connection::client::Client;
 use crate::deploy::apply::{self, ExitedServicePolicy};
 use crate::deploy::progress::FollowUntil;
-use crate::deploy::{older_clusters, project};
+use crate::deploy::project;
 use crate::display::output::Format;
 use crate::failure::{Failure, Result};
 
 pub async fn run(client: &Client, args: UpArgs) -> Result<ExitCode> {
-    let UpArgs { mut services, mut deploy, foreground, .. } = args;
+    let UpArgs { services, mut deploy, foreground, .. } = args;
     let mode = deploy.stack_args.project.mode;
     let awaited = foreground.exit_code_from.iter().map(|name| ("--exit-code-from", name.clone()));
     deploy.stack_args.up = UpOptions {
@@ -52,12 +51,6 @@ pub async fn run(client: &Client, args: UpArgs) -> Result<ExitCode> {
     let attaches = foreground.is_requested() && !args.no_start || mode.attaches && !is_detached;
     if mode.prints_containers && !attaches {
         crate::stdio::print_results_to_stderr();
-    }
-    if args.renew_anon_volumes && !older_clusters::supports_intent(client).await? {
-        let removed = remove_anonymous_volumes(client, &deploy, &services).await?;
-        if !services.is_empty() {
-            services.extend(Vec::from_iter(removed.into_iter().filter(|name| !services.contains(name))));
-        }
     }
     if mode.keeps_orphans {
         let project = &deploy.stack_args.project;

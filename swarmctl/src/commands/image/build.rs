@@ -18,9 +18,6 @@ const DEPLOY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Runs `image build`. Ctrl-C terminates this process, which cancels the build.
 pub async fn run(client: &Client, mut args: BuildArgs) -> Result<()> {
-    if args.stack.is_some() {
-        crate::connection::older_managers::require_format(client, 14, "--stack").await?;
-    }
     if let Some(service) = &args.deploy {
         // Fails before the build if the service does not exist.
         let found = client.services().get(v1::GetServiceRequest { service: service.clone() }).await?;

@@ -1,7 +1,6 @@
 //! Resolves the names of services, tasks and stacks to log requests, and starts searches of the log history.
 
 use swarm_model::Stack;
-use swarm_proto::LOG_SEARCH_HEADER;
 use swarm_proto::v1::{self, SubscribeLogsRequest};
 use tonic::{Code, Streaming};
 
@@ -153,23 +152,12 @@ impl LogTarget {
         {
             let request = SubscribeLogsRequest { service_id, task_id, name, stack, ..filters.clone() };
             match client.logs().subscribe(request).await {
-                Ok(entries) if entries.metadata().contains_key(LOG_SEARCH_HEADER) => {
-                    return Ok(Some(entries.into_inner()));
-                }
-                Err(status) if status.metadata().contains_key(LOG_SEARCH_HEADER) => match status.code() {
+                Ok(entries) => return Ok(Some(entries.into_inner())),
+                Err(status) => match status.code() {
                     Code::NotFound if self.live.is_empty() => status.message().clone_into(&mut cause),
                     Code::InvalidArgument => return Err(Failure::usage(status.message())),
                     _ => return Err(status.into()),
                 },
-                Err(status) if status.code() != Code::InvalidArgument => return Err(status.into()),
-                // An older manager ignores the filters, and rejects a request without an ID.
-                Ok(_) | Err(_) if options.grep.is_some() || options.source.is_some() => {
-                    return Err(Failure::failed("the managers do not support --grep and --source")
-                        .cause("the managers run an older version than this swarmctl")
-                        .hint("upgrade swarmd on all nodes, then repeat the command"));
-                }
-                Ok(_) | Err(_) => "the managers run an older version that cannot read the log history"
-                    .clone_into(&mut cause),
             }
         }
         if let Some(failure) = self.not_found.take() {

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use swarm_proto::v1;
 use swarm_proto::v1::FindingSeverity::{self, Failure as Failed, Fine, Warning};
 use swarm_proto::v1::NetworkPart::{self, Overlay, PublishedPorts, Tables, Tunnel, Unspecified};
-use swarm_proto::{legacy, v1};
 
 use super::get;
 use super::node_query::{QueryResult, query_nodes};
@@ -110,7 +110,7 @@ impl Report {
         for entry in &report.findings {
             self.add(
                 host,
-                (legacy::network_part(entry), &entry.subject),
+                (entry.network_part(), &entry.subject),
                 entry.severity(),
                 entry.found.clone(),
                 &entry.advice,

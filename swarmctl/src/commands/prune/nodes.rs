@@ -4,11 +4,9 @@ use futures_util::StreamExt;
 use swarm_docker::{Cluster, NodePruneError, prune_nodes};
 use swarm_model::OperatorRole;
 use swarm_proto::v1;
-use tonic::Code;
 
 use crate::commands::doctor::hostname;
 use crate::connection::client::Client;
-use crate::connection::older_managers::has_format_14;
 use crate::display::output::format_size;
 use crate::failure::Result;
 
@@ -21,7 +19,6 @@ pub struct PrunedNodes {
 pub async fn prune(client: &Client, request: v1::PruneNode) -> Result<PrunedNodes> {
     let mut nodes = client.list_nodes().await?;
     nodes.sort_by(|a, b| hostname(a).cmp(hostname(b)));
-    let is_upgraded = has_format_14(client).await?;
     let mut results = prune_nodes(Cluster::new(client.channel(), OperatorRole::Deployer), nodes, request);
     let mut all = PrunedNodes::default();
     while let Some((node, result)) = results.next().await {
@@ -44,9 +41,6 @@ pub async fn prune(client: &Client, request: v1::PruneNode) -> Result<PrunedNode
                 all.errors.extend(pruned.errors.iter().map(|error| format!("{name}: {error}")));
             }
             Err(NodePruneError::Skipped(reason)) => eprintln!("warning: {name} was not pruned: {reason}"),
-            Err(NodePruneError::Failed(status)) if status.code() == Code::InvalidArgument && !is_upgraded => {
-                eprintln!("warning: {name} was not pruned: a manager runs an older version");
-            }
             Err(NodePruneError::Failed(status)) => all.errors.push(format!("{name}: {}", status.message())),
         }
     }

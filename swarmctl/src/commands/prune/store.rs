@@ -9,7 +9,6 @@ use tonic::Code;
 
 use crate::commands::image::inspect::blob_sizes;
 use crate::connection::client::Client;
-use crate::connection::older_managers::has_format_14;
 use crate::display::output::format_size;
 use crate::failure::Result;
 
@@ -80,16 +79,7 @@ async fn layers(client: &Client, image: &v1::Image) -> Vec<(String, u64)> {
 /// Removes the names and all unreferenced content. Returns the bytes freed in one copy of the store.
 pub async fn prune(client: &Client, unused: &[v1::Image]) -> Result<u64> {
     let images = unused.iter().map(|image| (image.name.clone(), image.digest.clone())).collect();
-    let report = match client.images().prune(v1::PruneImagesRequest { images }).await {
-        // An older manager rejects unknown calls as not permitted.
-        Err(status)
-            if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied)
-                && !has_format_14(client).await? =>
-        {
-            return remove_names(client, unused).await.map(|()| 0);
-        }
-        response => response?.into_inner(),
-    };
+    let report = client.images().prune(v1::PruneImagesRequest { images }).await?.into_inner();
     let (removed, reserved): (BTreeSet<_>, BTreeSet<_>) =
         (report.removed.iter().collect(), report.reserved.iter().collect());
     for image in unused.iter().filter(|image| !removed.contains(&image.name)) {
@@ -108,17 +98,6 @@ pub async fn prune(client: &Client, unused: &[v1::Image]) -> Result<u64> {
     }
     print!("{}", describe_holders(&report));
     Ok(report.freed_bytes)
-}
-
-async fn remove_names(client: &Client, unused: &[v1::Image]) -> Result<()> {
-    for image in unused {
-        client.images().remove(v1::RemoveImageRequest { name: image.name.clone(), force: false }).await?;
-    }
-    eprintln!(
-        "warning: the managers run an older version, so the image store's space is not counted; they free it in \
-         the background, unless earlier revisions of services or stacks use the images"
-    );
-    Ok(())
 }
 
 fn describe_holders(report: &v1::PruneImagesResponse) -> String {

@@ -3,16 +3,13 @@
 use std::time::Duration;
 
 use swarm_client::is_transient;
-use swarm_model::RestoreRun;
 use swarm_model::restore::plan::StoredBackup;
 use swarm_proto::v1;
 use swarm_proto::v1::start_restore_request::Target;
 
-use super::older_clusters;
 use super::plan::{Step, check_identity};
 use crate::commands::volume::moving::ProgressLine;
 use crate::connection::client::Client;
-use crate::connection::older_managers;
 use crate::connection::task_stream::undo;
 use crate::display::output::{format_size, time_ago};
 use crate::failure::{Failure, FailureCode, Result};
@@ -26,11 +23,11 @@ pub const CONTINUES_WARNING: &str =
     "warning: cannot reach the managers, so the restore may continue; swarmctl status shows how to cancel it";
 
 pub struct Restore<'a> {
-    pub(super) client: &'a Client,
-    pub(super) steps: &'a [Step],
-    pub(super) request: v1::StartRestoreRequest,
+    client: &'a Client,
+    steps: &'a [Step],
+    request: v1::StartRestoreRequest,
     /// The number of steps that are known to have finished.
-    pub(super) finished: usize,
+    finished: usize,
 }
 
 impl<'a> Restore<'a> {
@@ -62,9 +59,6 @@ impl<'a> Restore<'a> {
     /// Only the failure of a step has no hint. After a lost connection, the restore may still be running.
     pub async fn run(&mut self) -> Result<()> {
         check_identity(self.steps, &self.request.identity)?;
-        if !older_managers::has_format(self.client, RestoreRun::FORMAT).await? {
-            return older_clusters::run(self).await;
-        }
         let status = self
             .client
             .retry(|| async { self.client.volumes().start_restore(self.request.clone()).await })
@@ -146,7 +140,6 @@ fn to_failure(failure: v1::RestoreFailure) -> Failure {
 }
 
 async fn find(client: &Client, id: String, identity: String) -> Result<(Restore<'_>, v1::RestoreStatus)> {
-    older_managers::require_format(client, RestoreRun::FORMAT, "restores on the leader").await?;
     let restore = Restore {
         client,
         steps: &[],

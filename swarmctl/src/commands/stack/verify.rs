@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use swarm_model::Verification;
 use swarm_model::restore::plan::Strictness;
-use swarm_model::{RestoreRun, Verification};
 use swarm_proto::v1;
 use swarm_proto::v1::verify_stack_request::Step;
 
@@ -18,7 +18,6 @@ use crate::commands::restore::run::Restore;
 use crate::commands::stack_restore::volumes::mounts_volume;
 use crate::commands::volume::backup;
 use crate::connection::client::Client;
-use crate::connection::older_managers::has_format;
 use crate::connection::task_stream::copy::VolumeImport;
 use crate::deploy::progress::{FollowUntil, Rollout, await_removal, await_rollout};
 use crate::display::interrupt::wait_for_ctrl_c;
@@ -49,7 +48,6 @@ struct Verifier<'a> {
 }
 
 pub async fn run(client: &Client, args: &StackVerifyArgs) -> Result<()> {
-    crate::connection::older_managers::require_format(client, Verification::FORMAT, "stack verify").await?;
     let (name, verifier) = (&args.name, Verifier::new(client, args).await?);
     verifier.check_capacity().await.map_err(|it| it.with_subject(&format!("cannot verify stack {name}")))?;
     verifier
@@ -263,9 +261,7 @@ impl<'a> Verifier<'a> {
             return Err(Failure::failed("none of the services that keep this data can run in a copy"));
         }
         await_rollout(self.client, stack, &rollout, &wait).await?;
-        if has_format(self.client, RestoreRun::FORMAT).await? {
-            self.await_listeners(&users, started_at).await?;
-        }
+        self.await_listeners(&users, started_at).await?;
         for service in &services {
             if let Some(reason) =
                 self.client.tasks_of(&service.id).await?.iter().find_map(crate::progress::unhealthy_reason)
@@ -329,9 +325,7 @@ impl<'a> Verifier<'a> {
     }
 
     fn print_coverage(&self, verification: &v1::Verification) {
-        for v1::Volume { name, .. } in
-            self.volumes.iter().filter(|it| it.backups.is_some() && verification.lists_volumes)
-        {
+        for v1::Volume { name, .. } in self.volumes.iter().filter(|it| it.backups.is_some()) {
             match verification.volumes.contains(name) {
                 true => eprintln!("verified: volume {name}"),
                 false => eprintln!(

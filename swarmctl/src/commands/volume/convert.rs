@@ -14,7 +14,6 @@ use crate::deploy::project;
 use crate::failure::{Failure, Result};
 
 pub async fn run(client: &Client, name: &str, path: Option<PathBuf>) -> Result<()> {
-    crate::connection::older_managers::require_format(client, 14, "volume convert").await?;
     let volume = super::get(client, name).await?;
     if let Some(directory) = &volume.directory {
         return Err(Failure::failed(format!("volume {name} is already backed by {}", directory.path)));

@@ -5,14 +5,12 @@ use swarm_model::check_age_recipients;
 use swarm_proto::task_stream::MAX_BACKUP_GROUP;
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
-use tonic::Code;
 
 use super::backup::{choose_location, run_request};
 use super::{get_any_volume, list_all};
 use crate::cli::BackupArgs;
 use crate::cli::parse;
 use crate::connection::client::Client;
-use crate::connection::older_managers::require_format;
 use crate::connection::task_stream::disconnected_error;
 use crate::display::output::{format_duration, format_size};
 use crate::failure::{Failure, Result};
@@ -49,9 +47,6 @@ pub async fn run(client: &Client, args: BackupArgs) -> Result<()> {
         return Ok(());
     }
     let (settings, is_same_place) = choose_settings(&args, volume.backups.as_ref())?;
-    if !settings.recipients.is_empty() || settings.keep_daily > 0 || settings.keep_weekly > 0 {
-        require_format(client, 14, "encrypted backups, --keep-daily and --keep-weekly").await?;
-    }
     let is_schedule = settings.keep > 0;
     let members = plan_members(Member { volume: &volume, settings }, &others, &args);
     if is_schedule && is_same_place {
@@ -246,12 +241,8 @@ async fn back_up_together(
         created.into_iter().next().ok_or_else(disconnected_error)
     });
     let results = join_all(backups).await;
-    match results.iter().flatten().map(|backup| backup.pause_ms).max() {
-        Some(Some(0)) | None => {}
-        Some(Some(pause)) => eprintln!("tasks were paused for {pause} ms"),
-        Some(None) => eprintln!(
-            "warning: the node runs an older swarmd, whose backups of a volume in use are not consistent"
-        ),
+    if let Some(pause @ 1..) = results.iter().flatten().map(v1::Backup::pause_ms).max() {
+        eprintln!("tasks were paused for {pause} ms");
     }
     Ok(results)
 }
@@ -261,11 +252,6 @@ async fn record(client: &Client, member: &Member<'_>, backup: v1::Backup, sets_s
     let (name, place) = (&member.volume.name, &member.settings.place);
     let to = place.as_ref().map_or("", |place| &place.to);
     println!("volume {name} was backed up as {} ({}) in {to}", backup.name, format_size(backup.bytes));
-    if !backup.encrypted && !member.settings.recipients.is_empty() {
-        return Err(Failure::failed(format!("backup {} is NOT encrypted", backup.name))
-            .cause("the volume's node runs an older swarmd")
-            .hint("delete that file, upgrade the node and repeat the command"));
-    }
     if backup.inconsistent {
         eprintln!(
             "warning: the backup of volume {name} is not consistent, so a database may not start from it: {}",
@@ -278,15 +264,11 @@ async fn record(client: &Client, member: &Member<'_>, backup: v1::Backup, sets_s
     }
     if sets_schedule || member.volume.backups.as_ref().is_some_and(|schedule| schedule.place == *place) {
         let request = v1::RecordBackupRequest { name: name.clone(), inconsistency: backup.inconsistency };
-        match client.volumes().record_backup(request).await {
-            // Older managers do not have this call.
-            Err(status) if !matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {
-                eprintln!(
-                    "warning: cannot record the backup in the schedule of volume {name}: {}",
-                    status.message()
-                );
-            }
-            Ok(_) | Err(_) => {}
+        if let Err(status) = client.volumes().record_backup(request).await {
+            eprintln!(
+                "warning: cannot record the backup in the schedule of volume {name}: {}",
+                status.message()
+            );
         }
     }
     Ok(())

@@ -4,14 +4,13 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use swarm_client::Watch;
-use swarm_model::{RestoreRun, VolumeHold};
+use swarm_model::VolumeHold;
 use swarm_proto::v1;
 use tokio::time::sleep;
 
 use crate::cli::WaitArgs;
 use crate::commands::restore::run::CONTINUES_WARNING;
 use crate::connection::client::Client;
-use crate::connection::older_managers;
 use crate::connection::task_stream::undo::undo_id;
 use crate::display::interrupt;
 use crate::failure::{Failure, FailureCode, Result};
@@ -24,8 +23,6 @@ pub struct Hold<'a> {
     /// The services that may run a task with the volumes.
     pub services: Vec<String>,
     wait: WaitArgs,
-    /// `None` if the cluster has no holds yet. The services are then stopped through their specs.
-    id: Option<String>,
 }
 
 impl<'a> Hold<'a> {
@@ -43,26 +40,20 @@ impl<'a> Hold<'a> {
                 services.push(spec.name.clone());
             }
         }
-        let id = older_managers::has_format(client, VolumeHold::FORMAT).await?.then(undo_id);
-        Ok(Self { client, services, wait: WaitArgs { detach: false, quiet: false, timeout }, id })
+        Ok(Self { client, services, wait: WaitArgs { detach: false, quiet: false, timeout } })
     }
 
-    /// Stops the services, runs `replace` with the hold's ID, and starts the services again. `advice` says how to repeat
-    /// the operation.
+    /// Stops the services, runs `replace`, and starts the services again. The hold has the command's [`undo_id`].
+    /// `advice` says how to repeat the operation.
     pub async fn run(
         &self,
         request: v1::HoldVolumesRequest,
         advice: &str,
-        replace: impl AsyncFnOnce(&str) -> Result<()>,
+        replace: impl AsyncFnOnce() -> Result<()>,
     ) -> Result<()> {
-        let (client, wait) = (self.client, &self.wait);
+        let (client, wait, id) = (self.client, &self.wait, undo_id());
         let not_started = |it: Failure| it.with_subject("the data was replaced, but a service did not start");
-        let Some(id) = &self.id else {
-            self.replace_while_stopped(advice, replace).await?;
-            return control::start(client, &self.services, wait).await.map_err(not_started);
-        };
-        let is_run_by_leader = request.operation() == v1::VolumeOperation::Restore
-            && older_managers::has_format(client, RestoreRun::FORMAT).await?;
+        let is_run_by_leader = request.operation() == v1::VolumeOperation::Restore;
         client.volumes().hold(v1::HoldVolumesRequest { id: id.clone(), ..request }).await?;
         // Unless the leader runs the restore, a lost update is harmless: the hold times out.
         let update = async |event: v1::HoldEvent| {
@@ -91,7 +82,7 @@ impl<'a> Hold<'a> {
             } else {
                 self.await_stop().await?;
             }
-            replace(id).await?;
+            replace().await?;
             // This also starts dependencies and failed services. The held services follow when the hold ends.
             let specs = client
                 .list_services()
@@ -118,21 +109,6 @@ impl<'a> Hold<'a> {
         }
         result.map_err(|it| it.hint(format!("fix the cause and {advice}. If only some data was replaced, the services stay stopped; see swarmctl status")))?;
         self.await_start().await.map_err(not_started)
-    }
-
-    async fn replace_while_stopped(
-        &self,
-        advice: &str,
-        replace: impl AsyncFnOnce(&str) -> Result<()>,
-    ) -> Result<()> {
-        let (client, wait) = (self.client, &self.wait);
-        let start = format!(", then run: swarmctl start {}", self.services.join(" "));
-        let advice = format!("{advice}{}", if self.services.is_empty() { "" } else { &start });
-        eprintln!("Stopping the services. If the restore is interrupted, {advice}");
-        let hint =
-            format!("the services stay stopped, so that none runs on mixed data. Fix the cause and {advice}");
-        control::stop(client, &self.services, wait).await.map_err(|it| it.hint(hint.clone()))?;
-        replace("").await.map_err(|it| it.hint(hint))
     }
 
     async fn await_stop(&self) -> Result<()> {

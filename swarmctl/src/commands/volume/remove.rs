@@ -23,7 +23,6 @@ pub async fn remove(client: &Client, volume: &v1::Volume, purge: bool) -> Result
 }
 
 pub async fn remove_copy(client: &Client, name: &str, node: &str, force: bool, purge: bool) -> Result<()> {
-    crate::connection::older_managers::require_format_13(client, "volume rm --node").await?;
     let mut volume = get_any_volume(client, name).await?;
     if volume.unregistered {
         return Err(Failure::usage(format!(

@@ -10,7 +10,6 @@ use crate::cli::VolumeRestoreArgs;
 use crate::commands::restore::plan::{self, Source, Step};
 use crate::commands::restore::run::{cancel, report_restored, resume};
 use crate::connection::client::Client;
-use crate::connection::older_managers;
 use crate::connection::task_stream::undo::undo_options;
 use crate::failure::{Failure, Result};
 
@@ -41,8 +40,6 @@ pub async fn run(client: &Client, args: VolumeRestoreArgs) -> Result<()> {
         return cancel(client, id).await;
     } else if let Some(id) = args.resume {
         return resume(client, id, options.identity).await;
-    } else if dry_run {
-        older_managers::require_format(client, 14, "volume restore --dry-run").await?;
     }
     let Some(name) = name else {
         let place = from.map(|from| parse_location(&from, &store)).transpose()?;

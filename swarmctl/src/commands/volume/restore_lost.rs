@@ -13,11 +13,8 @@ use crate::commands::recovery::confirm;
 use crate::commands::restore::plan::{self, Source};
 use crate::commands::restore::run::{CONTINUES_WARNING, Restore, report_restored};
 use crate::connection::client::Client;
-use crate::connection::older_managers::require_format_13;
 use crate::display::interrupt;
 use crate::failure::{Failure, FailureCode, Result};
-
-const FEATURE_DESCRIPTION: &str = "restoring the volume of a lost node";
 
 /// Whether the node that holds the volume is down or removed.
 pub fn is_lost(volume: &v1::Volume) -> bool {
@@ -37,7 +34,6 @@ pub(super) async fn run_all(
     empty: &[String],
     options: &RestoreOptions,
 ) -> Result<()> {
-    require_format_13(client, FEATURE_DESCRIPTION).await?;
     let volumes = list_all(client).await?;
     let lost: Vec<&v1::Volume> = volumes.iter().filter(|volume| is_lost(volume)).collect();
     if let Some(other) = empty.iter().find(|name| lost.iter().all(|volume| volume.name != **name)) {
@@ -124,7 +120,6 @@ pub(super) async fn run(
     empty: Vec<String>,
     options: &RestoreOptions,
 ) -> Result<()> {
-    require_format_13(client, FEATURE_DESCRIPTION).await?;
     let name = volume.name.clone();
     let request =
         v1::PlanRestoreRequest { name: name.clone(), node: requested.node.clone(), empty: empty.clone() };

@@ -3,14 +3,12 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use swarm_model::TrashTerms;
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 
 use super::super::recovery::confirm;
 use crate::cli::{TrashArgs, TrashSelection};
 use crate::connection::client::Client;
-use crate::connection::older_managers;
 use crate::connection::task_stream::copy;
 use crate::connection::task_stream::undo::{undo_advice, undo_id};
 use crate::display::output::{Row, format_duration, format_size, print, rfc3339, time_ago};
@@ -23,7 +21,6 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub async fn set_retention(client: &Client, retention: Option<Duration>) -> Result<()> {
     let Some(retention) = retention else { return Ok(()) };
-    older_managers::require_format(client, TrashTerms::FORMAT, "--trash-retention").await?;
     let retention_ms = retention.as_millis().try_into().unwrap_or(u64::MAX);
     client.clusters().set_trash_retention(v1::SetTrashRetentionRequest { retention_ms }).await?;
     Ok(())
@@ -63,7 +60,6 @@ pub async fn find(
     selection: &TrashSelection,
     with_sizes: bool,
 ) -> Result<(Vec<Trashed>, bool)> {
-    older_managers::require_format(client, TrashTerms::FORMAT, "the trash").await?;
     let TrashSelection { volumes, stack, id, node } = selection;
     let nodes = match node {
         Some(node) => vec![client.nodes().get(v1::GetNodeRequest { node: node.clone() }).await?.into_inner()],
@@ -138,9 +134,7 @@ impl Removal {
             return Ok(());
         }
         let remaining = self.await_nodes(client).await?;
-        let cluster = client.get_cluster().await?;
-        let has_trash = cluster.state_format >= Some(TrashTerms::FORMAT) && !self.purge;
-        let retention_ms = if has_trash { cluster.trash_retention_ms } else { 0 };
+        let retention_ms = if self.purge { 0 } else { client.get_cluster().await?.trash_retention_ms };
         for volume in &self.volumes {
             for copy in volume.copies.iter().filter(|it| !it.node_hostname.is_empty() && !it.being_deleted) {
                 let is_pending = pending_copy(&remaining, volume, copy).is_some();

@@ -38,10 +38,10 @@ pub async fn run(client: &Client, args: &UndoArgs) -> Result<()> {
             .collect(),
         ..Default::default()
     };
-    let recover_all = async |hold: &str| {
+    let recover_all = async || {
         for entry in &entries {
             let subject = format!("cannot recover volume {} from ID {}", entry.entry.volume, entry.terms.id);
-            recover(client, entry, &names, hold).await.map_err(|failure| failure.with_subject(&subject))?;
+            recover(client, entry, &names).await.map_err(|failure| failure.with_subject(&subject))?;
         }
         Ok(())
     };
@@ -156,7 +156,7 @@ fn import_request(Trashed { node_id, entry, .. }: &Trashed, together: &[String])
     }
 }
 
-async fn recover(client: &Client, trashed: &Trashed, together: &[String], hold: &str) -> Result<()> {
+async fn recover(client: &Client, trashed: &Trashed, together: &[String]) -> Result<()> {
     let Trashed { node_id, entry: v1::TrashEntry { volume: name, .. }, metadata, terms, .. } = trashed;
     let volume = match super::find_existing(client, name).await? {
         Some(volume) => volume,
@@ -170,7 +170,7 @@ async fn recover(client: &Client, trashed: &Trashed, together: &[String], hold: 
         )
         .await?;
     }
-    let request = v1::ImportVolume { hold: hold.to_owned(), ..import_request(trashed, together) };
+    let request = v1::ImportVolume { hold: undo::undo_id(), ..import_request(trashed, together) };
     copy::request(client, What::ImportVolume(request)).await?;
     println!("volume {name} has its data from {} again", time_ago(terms.at));
     // A schedule that was declared again is held, because its volume started empty.
@@ -209,7 +209,7 @@ async fn create(client: &Client, Trashed { node_id, entry, metadata, .. }: &Tras
 }
 
 /// Sets a schedule again, because its volume now has the data that is worth a backup.
-pub async fn resume_schedule(client: &Client, name: &str, backups: Option<v1::BackupSchedule>) {
+async fn resume_schedule(client: &Client, name: &str, backups: Option<v1::BackupSchedule>) {
     let request = v1::SetBackupsRequest { name: name.to_owned(), backups, is_recovered: true };
     if request.backups.is_some()
         && let Err(status) = client.volumes().set_backups(request).await

@@ -11,16 +11,14 @@ use swarm_proto::v1;
 
 use super::fallback::DirectPath;
 use super::local_paths::{self, LocalPaths, Storage};
-use super::placement::ClusterSnapshot;
+use super::placement::{ClusterSnapshot, is_inactive};
 use super::{checkout, lost_data};
 use crate::cli::{ProjectFiles, StackSpecArgs, TransientServices};
 use crate::connection::client::Client;
-use crate::connection::{local_node, older_managers};
+use crate::connection::local_node;
 use crate::deploy::seed_volumes::Volumes;
 use crate::deploy::{local_files, request};
 use crate::failure::{Failure, Result};
-
-const TRANSIENT_MOUNT_FORMAT: u32 = 16;
 
 /// All paths are absolute.
 #[derive(Default)]
@@ -109,32 +107,23 @@ impl Facts {
         self.cluster = ClusterSnapshot::read(client, &self.stack_name, &self.outline).await?;
         let mode = self.mode.unwrap_or_default();
         self.node = find_node(client, &self.cluster, &self.outline, &self.volumes, mode).await?.cloned();
-        if !self.outline.project.is_from_ci || self.cluster.format >= TRANSIENT_MOUNT_FORMAT {
-            self.transient = transient.clone();
-        }
+        self.transient = transient.clone();
         let Some(node) = &self.node else { return Ok(()) };
         let mut directories = Vec::new();
         for (source, path) in &self.outline.project_paths {
             let Some(volume) = self.volumes.get(&path.dedicated_volume) else { continue };
             let Some(old) = &volume.directory else { continue };
             let direct = DirectPath::new(&self.outline, source, &volume.name, old.node_id == node.id);
-            let uses_copy =
-                volume.has_pinned_files && !self.is_one_off || self.cluster.uses_fallback_files(node);
+            let uses_copy = volume.has_pinned_files && !self.is_one_off || is_inactive(node);
             let mounted = MountedPath {
                 check: self.check_mounted(source, path, volume, &old.path),
                 has_files_elsewhere: old.path != *source && !lost_data::is_placeholder(&old.path),
                 is_outdated: uses_copy && direct.is_outdated(client).await?,
             };
             self.mounted.insert(source.clone(), mounted);
-            directories.extend((!old.is_file).then_some((source.as_str(), volume)));
+            directories.extend((!old.is_file).then_some(source.as_str()));
         }
-        self.replaced = match self.cluster.format {
-            16.. => {
-                local_node::replaced_mounts(client, node, &Vec::from_iter(directories.iter().map(|it| it.0)))
-                    .await?
-            }
-            _ => older_managers::replaced_mounts(client, &directories).await?,
-        };
+        self.replaced = local_node::replaced_mounts(client, node, &directories).await?;
         Ok(())
     }
 
@@ -177,7 +166,7 @@ async fn find_node<'a>(
         return Err(Failure::failed("cannot mount the project's files directly (--project-files direct)")
             .cause(match cluster.allows_host_paths {
                 true => "no ready node has these files, so swarmctl does not run on a node",
-                false => "this needs the admin role, and a cluster whose nodes are all upgraded",
+                false => "this needs the admin role, and a client on Linux",
             })
             .hint("run the command on a node as an admin, or pass --project-files upload"));
     }

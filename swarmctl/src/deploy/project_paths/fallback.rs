@@ -13,7 +13,7 @@ use swarm_proto::v1;
 
 use super::choice::overlaps;
 use crate::connection::client::Client;
-use crate::connection::{local_node, older_managers};
+use crate::connection::local_node;
 use crate::deploy::directory_stats::DirectoryStats;
 use crate::deploy::local_files;
 use crate::failure::Failure;
@@ -118,11 +118,6 @@ fn unsuitable_path_reason() -> String {
 
 /// Call this when the volumes exist. A failure is only a warning, because the services run without the copies.
 pub async fn store_files(client: &Client, paths: &[DirectPath]) {
-    if paths.is_empty()
-        || older_managers::has_format(client, FallbackFiles::FORMAT).await.is_ok_and(|has| !has)
-    {
-        return;
-    }
     for path in paths {
         if path.is_pinned {
             if let Err(failure) =

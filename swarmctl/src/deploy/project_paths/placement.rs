@@ -16,9 +16,8 @@ use crate::failure::{FailureCode, Result};
 
 #[derive(Debug, Default)]
 pub struct ClusterSnapshot {
-    /// Whether volumes may use host paths: the caller is an admin on Linux, and the cluster's version supports them.
+    /// Whether volumes may use host paths: the caller is an admin on Linux.
     pub allows_host_paths: bool,
-    pub format: u32,
     nodes: Vec<v1::Node>,
     /// The deployed services of the stack, by full name.
     deployed_services: BTreeMap<String, ServiceSpec>,
@@ -31,7 +30,6 @@ pub struct ClusterSnapshot {
 impl ClusterSnapshot {
     pub async fn read(client: &Client, name: &str, stack: &Stack) -> Result<Self> {
         let (settings, mut cluster) = (client.get_cluster().await?, Self::default());
-        cluster.format = settings.state_format.unwrap_or(0);
         cluster.nodes = client.list_nodes().await?;
         match client.list_operators().await {
             Err(failure) if failure.code == FailureCode::NotAllowed => {}
@@ -43,8 +41,7 @@ impl ClusterSnapshot {
                     it.role() == v1::OperatorRole::Deployer && it.scope.as_ref().is_none_or(includes)
                 };
                 let has_deployers = operators?.iter().any(deploys);
-                cluster.allows_host_paths =
-                    settings.state_format >= Some(14) && local_node::boot_id().is_some();
+                cluster.allows_host_paths = local_node::boot_id().is_some();
                 cluster.deployer_allowed_paths = has_deployers.then_some(settings.bind_paths);
             }
         }
@@ -69,11 +66,6 @@ impl ClusterSnapshot {
         let has_replicas =
             |spec: &ServiceSpec| matches!(spec.mode, ServiceMode::Replicated { replicas: 1.. });
         self.deployed_services.get(service).is_some_and(|spec| !spec.stopped && has_replicas(spec))
-    }
-
-    /// Whether the services that only read the node's host paths run on other nodes now.
-    pub fn uses_fallback_files(&self, node: &v1::Node) -> bool {
-        self.format >= swarm_model::FallbackFiles::FORMAT && is_inactive(node)
     }
 
     pub fn hostname(&self, id: &str) -> &str {
@@ -166,8 +158,7 @@ impl ClusterSnapshot {
                         .filter(|_| is_free && volumes_of(stack, &member.spec).is_empty())
                 };
                 // A service that runs with the path's fallback files keeps the mount, and returns with the node.
-                let fails_over =
-                    is_mounted && self.uses_fallback_files(node) && member.spec.on_node_loss.is_none();
+                let fails_over = is_mounted && member.spec.on_node_loss.is_none();
                 let inactive =
                     (is_inactive(node) && !fails_over).then(|| "this node is drained or paused".to_owned());
                 inactive.or_else(|| exclusion.map(|(_, reason)| reason.clone())).or_else(preference)
@@ -262,6 +253,7 @@ fn must_share_node(stack: &Stack, one: &ServiceSpec, other: &ServiceSpec) -> boo
         || group.is_some() && *group == other.task.placement.group
 }
 
-fn is_inactive(node: &v1::Node) -> bool {
+/// Whether the node is drained or paused. The services that only read its host paths then use fallback files elsewhere.
+pub fn is_inactive(node: &v1::Node) -> bool {
     node.spec.as_ref().is_some_and(|it| it.availability() != v1::NodeAvailability::Active)
 }

@@ -13,6 +13,7 @@ use super::choice::{self, CheckoutUse, CurrentStorage, MountChoice, PathFacts};
 use super::facts::Facts;
 use super::fallback::DirectPath;
 use super::local_paths::check_readable;
+use super::placement::is_inactive;
 use super::remote::RemotePath;
 use crate::cli::ProjectFiles;
 use crate::deploy::local_files;
@@ -79,8 +80,7 @@ impl<'a> PathPlan<'a> {
         let is_deployed = facts.storage == CurrentStorage::HostPath { is_on_this_node: true };
         let mut direct = DirectPath::new(&self.facts.outline, source, name, is_deployed);
         let mut choice = choice::choose(&facts);
-        let is_drained =
-            self.facts.node.as_ref().is_some_and(|it| self.facts.cluster.uses_fallback_files(it));
+        let is_drained = self.facts.node.as_ref().is_some_and(is_inactive);
         let is_outdated =
             is_deployed && choice == MountChoice::Direct && self.facts.mounted[source].is_outdated;
         // An uploaded path that has become a volume again would get its earlier fallback files, or none.
@@ -99,7 +99,7 @@ impl<'a> PathPlan<'a> {
             };
             choice = MountChoice::Blocked(format!("the path has changed {when}"));
             direct.is_pinned = true;
-            self.actions.direct_paths.extend((self.facts.cluster.format >= 16).then(|| direct.clone()));
+            self.actions.direct_paths.push(direct.clone());
         }
         self.notes.extend(self.choice_note(path, &choice));
         match (choice, &self.facts.node, self.volumes.get(name).and_then(local_files::host_path)) {
@@ -158,9 +158,7 @@ impl<'a> PathPlan<'a> {
                 .filter(|it| it.path == source && volume.services.contains(&it.service));
             let services: BTreeSet<_> = replaced.map(|it| &it.service).collect();
             // Tasks that have failed over get the mount when they return.
-            let is_unpinned = volume.has_pinned_files
-                && !self.facts.is_one_off
-                && !self.facts.cluster.uses_fallback_files(node);
+            let is_unpinned = volume.has_pinned_files && !self.facts.is_one_off && !is_inactive(node);
             if volume.directory.as_ref() != Some(&directory)
                 || is_unpinned
                 || !services.is_empty() && !path.is_written

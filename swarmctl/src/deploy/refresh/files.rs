@@ -116,8 +116,8 @@ pub async fn changed_files(client: &Client, plans: &[ServicePlan]) -> Result<Vec
 fn has_current_version(object: &v1::FileObject, usage: &v1::FileUse) -> bool {
     let mut numbers = object.versions.iter().map(|version| version.number);
     let newest = numbers.clone().max();
-    let current = if object.current_version == 0 { newest } else { Some(object.current_version) };
-    usage.version == 0 || numbers.find(|number| *number >= usage.version).or(newest) == current
+    usage.version == 0
+        || numbers.find(|number| *number >= usage.version).or(newest) == Some(object.current_version)
 }
 
 async fn has_content(client: &Client, object: &v1::FileObject, content: &Bytes) -> Result<bool> {

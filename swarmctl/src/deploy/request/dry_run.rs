@@ -12,13 +12,9 @@ use swarm_proto::v1;
 use super::{data_loss, empty_volumes};
 use crate::cli::Pull;
 use crate::connection::client::Client;
-use crate::connection::older_managers::has_format;
 use crate::deploy::project;
 use crate::deploy::seed_volumes::{self, Volumes};
 use crate::failure::Result;
-
-/// The anonymous volumes that services mount now: service name, then target, then volume name.
-type AnonymousMounts = BTreeMap<String, BTreeMap<String, String>>;
 
 /// Adds the images' `VOLUME` mounts to `stack` and `request`, and returns the managers' planned changes.
 pub async fn dry_run(
@@ -42,11 +38,7 @@ pub async fn dry_run(
         let spec = v1::StackSpec { preview: preview.clone(), ..super::stack_spec(&name, &stack, pull)? };
         Ok((stack, spec))
     };
-    let mounted = anonymous_mounts(client, volumes).await?;
-    let mut paths: BTreeMap<String, Vec<String>> = mounted
-        .iter()
-        .map(|(service, targets)| (service.clone(), targets.keys().cloned().collect()))
-        .collect();
+    let mut paths = anonymous_targets(client, volumes).await?;
     let spec = Some(complete(&paths).await?.1);
     let mut first =
         v1::DeployStackRequest { spec: spec.clone(), list_image_volumes: true, ..request.clone() };
@@ -54,15 +46,11 @@ pub async fn dry_run(
     request.unmount_volumes = first.unmount_volumes;
     let mut warnings = Vec::new();
     let mut unread = BTreeMap::new();
-    for service in translated.services.values().map(|member| &member.spec.name) {
-        let error = match response.image_volumes.remove(service) {
-            Some(listed) if listed.error.is_empty() => {
-                paths.insert(service.clone(), listed.paths);
-                continue;
-            }
-            Some(listed) => listed.error,
-            None => "the managers run an older version of swarmd".to_owned(),
-        };
+    for (service, v1::ImageVolumes { paths: listed, error }) in std::mem::take(&mut response.image_volumes) {
+        if error.is_empty() {
+            paths.insert(service, listed);
+            continue;
+        }
         warnings.push(format!(
             "cannot read the VOLUME paths of the image of service {service}: {error}. The service keeps its current \
              volumes. Data in any other VOLUME is deleted with each task, unless the Compose file mounts that path"
@@ -82,11 +70,6 @@ pub async fn dry_run(
     }
     warnings.extend(request.spec.iter().flat_map(|spec| super::password_file_warnings(stack, &spec.files)));
     response.warnings.extend(warnings);
-    let unmounted = unmount_warnings(stack, &mounted);
-    // Newer managers detect by themselves that a deployment unmounts a volume.
-    if !unmounted.is_empty() && !has_format(client, swarm_model::Unmount::MIN_STATE_FORMAT).await? {
-        response.warnings.extend(unmounted);
-    }
     Ok(response)
 }
 
@@ -102,31 +85,18 @@ async fn send(
     Ok(response)
 }
 
-async fn anonymous_mounts(client: &Client, volumes: &Volumes) -> Result<AnonymousMounts> {
-    let mut mounted = AnonymousMounts::new();
+/// Returns the targets at which each service mounts its anonymous volumes now, in sorted order.
+async fn anonymous_targets(client: &Client, volumes: &Volumes) -> Result<BTreeMap<String, Vec<String>>> {
+    let mut mounted: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for spec in client.list_service_specs().await? {
         for mount in spec.task.into_iter().filter_map(|task| task.container).flat_map(|it| it.mounts) {
             if let Some(v1::mount::Kind::VolumeName(name)) = mount.kind
                 && volumes.get(&name).and_then(|volume| volume.labels.anonymous_owner()) == Some(&spec.name)
             {
-                mounted.entry(spec.name.clone()).or_default().insert(mount.target, name);
+                mounted.entry(spec.name.clone()).or_default().push(mount.target);
             }
         }
     }
+    mounted.values_mut().for_each(|targets| targets.sort());
     Ok(mounted)
-}
-
-/// Returns a warning for each anonymous volume that this deployment unmounts, which older managers do not detect.
-fn unmount_warnings(stack: &cluster::Stack, mounted: &AnonymousMounts) -> Vec<String> {
-    let mut warnings = Vec::new();
-    for service in stack.services.values().map(|member| &member.spec.name) {
-        let before = mounted.get(service).into_iter().flatten();
-        warnings.extend(before.filter(|(_, volume)| !stack.volumes.contains_key(*volume)).map(|(target, volume)| {
-            format!(
-                "service {service} no longer mounts volume {volume} at {target}. The data stays in the volume; to read \
-                 it: swarmctl volume export {volume}"
-            )
-        }));
-    }
-    warnings
 }

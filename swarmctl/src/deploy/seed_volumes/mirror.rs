@@ -56,12 +56,6 @@ impl Mirror {
         last: Option<FullUpload>,
         mounts: &[VolumeMount],
     ) -> Result<Self> {
-        crate::connection::older_managers::require_format(
-            client,
-            swarm_model::TrashTerms::FORMAT,
-            "copying a whole directory",
-        )
-        .await?;
         let first = UploadRecord::first(volume).stamp;
         let mirror = v1::import_volume::Mirror {
             uploaded_at: last

@@ -1,7 +1,5 @@
 //! The `--filter` flag of list commands.
 
-use swarm_model::one_off_alias;
-
 use super::Row;
 use crate::failure::{Failure, Result};
 
@@ -48,10 +46,7 @@ fn has_label(row: &Row, expected: &str) -> bool {
 
 fn value_matches(key: &str, actual: &str, expected: &str) -> bool {
     match key {
-        "id" => actual.starts_with(expected),
-        "name" => {
-            actual.starts_with(expected) || one_off_alias(actual).is_some_and(|it| it.starts_with(expected))
-        }
+        "id" | "name" => actual.starts_with(expected),
         _ => actual == expected || actual.split(' ').next() == Some(expected),
     }
 }
@@ -74,19 +69,6 @@ mod tests {
             [found(&[]), found(&["tier=front", "old"]), found(&["tier=front", "new"]), found(&["TIER"])],
             [1, 1, 0, 0]
         );
-    }
-
-    #[test]
-    fn only_a_one_off_service_matches_its_name_with_hyphens() {
-        for (name, expected, matches) in [
-            ("my_app_web-run-1a2b", "my-app-web-run", true),
-            ("my_app_web-run-1a2b", "my_app_web-run", true),
-            ("my_app_web-run-1a2b", "my-app-db-run", false),
-            ("my_app_web", "my-app-web", false),
-            ("my_app_web-run-jobs", "my-app-web-run", false),
-        ] {
-            assert_eq!(value_matches("name", name, expected), matches, "{name} {expected}");
-        }
     }
 
     #[test]

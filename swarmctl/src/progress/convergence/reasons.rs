@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use swarm_proto::{legacy, v1};
+use swarm_proto::v1;
 
 use super::ServiceProgress;
 use crate::progress::readiness;
@@ -106,9 +106,10 @@ impl ServiceProgress {
         Some(match (task.state(), reason(task)) {
             (v1::TaskState::Running, _) => {
                 // The update may be waiting for another service.
-                let status_reason = legacy::status_reasons(&self.service).find(|(kind, _)| {
-                    matches!(kind, v1::RemarkKind::Dependency | v1::RemarkKind::RestartDelay)
-                });
+                let status_reason =
+                    self.service.remark_kinds().zip(&self.service.remarks).find(|(kind, _)| {
+                        matches!(kind, v1::RemarkKind::Dependency | v1::RemarkKind::RestartDelay)
+                    });
                 let default_reason = || {
                     format!(
                         "{task_name} is waiting to be updated: the tasks updated before it are still monitored for failures"

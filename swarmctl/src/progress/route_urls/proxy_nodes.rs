@@ -7,7 +7,6 @@ use swarm_proto::v1;
 use swarm_proto::v1::proxy_status::Node;
 
 use crate::connection::client::Client;
-use crate::connection::older_managers::has_format_14;
 use crate::failure::{Failure, Result};
 
 /// The maximum number of node names in one line.
@@ -16,15 +15,11 @@ const MAX_LISTED_NODES: usize = 10;
 #[derive(Debug, Default)]
 pub struct ProxyNodes {
     pub options: ProxyOptions,
-    /// All nodes, or none if the managers are too old to choose among them.
     nodes: Vec<Node>,
 }
 
 impl ProxyNodes {
     pub async fn fetch(client: &Client) -> Result<Self> {
-        if !has_format_14(client).await? {
-            return Ok(Self::default());
-        }
         let v1::ProxyStatus { options, nodes } = client.snapshot().get_proxy().await?;
         Ok(Self { options: options.and_then(|it| it.try_into().ok()).unwrap_or_default(), nodes })
     }
@@ -32,7 +27,7 @@ impl ProxyNodes {
     /// Warns about nodes that a service's port excludes, and fails if no node serves routes.
     pub fn check(&self) -> Result<()> {
         self.exclusions(|node| node.has_port_conflict).iter().for_each(|line| eprintln!("warning: {line}"));
-        if self.nodes.is_empty() || self.nodes.iter().any(|node| node.exclusion.is_empty() && !node.is_down) {
+        if self.nodes.iter().any(|node| node.exclusion.is_empty() && !node.is_down) {
             return Ok(());
         }
         Err(Failure::failed("the routes are deployed, but no node serves them")

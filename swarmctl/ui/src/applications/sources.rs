@@ -108,9 +108,8 @@ async fn ingress(cluster: ClusterWatcher) -> Result<Ingress, QueryError> {
     let mut nodes = cluster.api.nodes();
     let nodes = cluster.query(nodes.list(v1::ListNodesRequest::default())).await?.nodes;
     let mut clusters = cluster.api.clusters();
-    // Older managers do not support this call, and use the default ports.
-    let proxy = cluster.query(clusters.get_proxy(v1::GetProxyRequest {})).await.ok();
-    let proxy = proxy.and_then(|it| it.options?.try_into().ok()).unwrap_or_default();
+    let proxy = cluster.query(clusters.get_proxy(v1::GetProxyRequest {})).await?.options;
+    let proxy = proxy.and_then(|it| it.try_into().ok()).unwrap_or_default();
     Ok(Ingress { proxy, node_address: port_address::node_address(&nodes).map(str::to_owned) })
 }
 

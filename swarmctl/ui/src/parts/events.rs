@@ -2,11 +2,11 @@
 
 use maud::{Html, html};
 use swarm_model::Verb;
+use swarm_proto::v1;
 use swarm_proto::v1::{ObjectKind, TaskState};
-use swarm_proto::{legacy, v1};
 
 use super::{LiveElements, RenderContext, object_link};
-use crate::text::{sanitize, sanitize_changes};
+use crate::text::{sanitize, sanitize_changes, without_service_revision};
 
 const MAX_LATEST_CHANGES: usize = 7;
 const MAX_HISTORY_LINES: usize = 20;
@@ -70,16 +70,16 @@ fn render_event(ctx: &RenderContext<'_>, event: &v1::Event, text: &Html) -> Html
 
 /// Whether an event is worth listing. Progress events of an update are listed only if they report a problem.
 fn is_noteworthy(event: &v1::Event) -> bool {
-    event.verb() != Verb::Progress || legacy::event_details(event).is_setback
+    event.verb() != Verb::Progress || event.details.as_ref().is_some_and(|it| it.is_setback)
 }
 
 /// Returns the text that follows the object's name, e.g. `: image 2.14.0 → 2.15.0` or ` created: image nginx:1`.
 pub fn describe_event(event: &v1::Event, colon: &str) -> String {
-    let brief = legacy::event_details(event).brief;
+    let brief = event.details.as_ref().map_or("", |it| &it.brief);
     let difference = match event.kind() {
-        ObjectKind::Stack => sanitize_changes(&legacy::without_service_revision(&brief)),
-        ObjectKind::Service => sanitize_changes(&brief),
-        _ => sanitize(&brief),
+        ObjectKind::Stack => sanitize_changes(&without_service_revision(brief)),
+        ObjectKind::Service => sanitize_changes(brief),
+        _ => sanitize(brief),
     };
     let is_task_end = event.verb() == Verb::Finish && event.kind() == ObjectKind::Task;
     let verb = match event.verb() {

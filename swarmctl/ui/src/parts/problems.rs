@@ -3,15 +3,15 @@
 use std::collections::{HashMap, HashSet};
 
 use maud::{Html, html};
+use swarm_proto::v1;
 use swarm_proto::v1::ObjectKind;
-use swarm_proto::{legacy, v1};
 
 use super::{
     LiveElements, RenderContext, StatusMark, copyable_command, numbered_slots, runnable_command, subject_link,
 };
 use crate::failure_logs::FailureLogs;
 use crate::polled::Fetched;
-use crate::text::{pluralize, sanitize, sanitize_changes};
+use crate::text::{pluralize, sanitize, sanitize_changes, without_service_revision};
 
 const MAX_RESOLVED_PROBLEMS: usize = 20;
 const MAX_LISTED_OPERATIONS: usize = 5;
@@ -99,7 +99,7 @@ fn render_problem(ctx: &RenderContext<'_>, problem: &v1::Problem, log_lines: &[S
                     }
                 }
                 p {
-                    (sanitize(&legacy::without_service_revision(&problem.cause)))
+                    (sanitize(&without_service_revision(&problem.cause)))
                     @if !problem.change.is_empty() { br; span.soft { (sanitize_changes(&problem.change)) } }
                     @if !problem.others.is_empty() { br; span.soft { "Also affects " (render_affected(&problem.others)) } }
                 }

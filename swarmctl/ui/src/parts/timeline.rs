@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use maud::{Html, html};
 use swarm_model::Verb;
+use swarm_proto::v1;
 use swarm_proto::v1::{ObjectKind, TaskState};
-use swarm_proto::{legacy, v1};
 
 use super::tasks::image_version;
 use super::{LiveElements, RenderContext};
@@ -87,7 +87,7 @@ fn render_time_axis(look: &RenderContext<'_>, window: &TimeWindow) -> Html {
 fn version_periods(history: &[v1::Event]) -> Vec<VersionPeriod> {
     let mut ran: Vec<VersionPeriod> = Vec::new();
     for event in history.iter().rev().filter(|event| event.kind() == ObjectKind::Service) {
-        let details = legacy::event_details(event);
+        let Some(details) = &event.details else { continue };
         let image = |image: &str| (!image.is_empty()).then(|| image_version(image).to_owned());
         let (before, Some(after)) = (image(&details.image_before), image(&details.image_after)) else {
             continue;

@@ -190,7 +190,7 @@ impl Listed for v1::FileObject {
     fn cells(&self, ctx: &RenderContext<'_>) -> Html {
         html! {
             th scope="row" { (sanitize(&self.name)) }
-            td { @if self.current_version > 0 { (self.current_version) } }
+            td { (self.current_version) }
             td { time { (ctx.clock.format_time(self.meta.as_ref().map_or(0, |it| it.updated_at))) } }
             td { (service_links(&self.used_by)) }
         }

@@ -1,8 +1,8 @@
 //! The detail screen of one service, task or node.
 
 use maud::{Html, html};
+use swarm_proto::v1;
 use swarm_proto::v1::{NodeAvailability, ObjectKind};
-use swarm_proto::{legacy, v1};
 
 use super::Screen;
 use crate::parts::{
@@ -124,9 +124,8 @@ fn render_facts(ctx: &RenderContext<'_>, explanation: &v1::Explanation) -> Html 
             @for fact in &explanation.facts {
                 dt { (fact.label()) }
                 dd {
-                    @let items = legacy::fact_items(fact);
-                    @if items.iter().all(|name| kind(name).is_some()) {
-                        @for (at, name) in items.into_iter().enumerate() {
+                    @if fact.items.iter().all(|name| kind(name).is_some()) {
+                        @for (at, name) in fact.items.iter().enumerate() {
                             @if at > 0 { ", " }
                             @if let Some(kind) = kind(name) { (object_link(kind, name)) }
                         }

@@ -2,8 +2,8 @@
 
 use maud::{Html, html};
 use swarm_model::Verb;
+use swarm_proto::v1;
 use swarm_proto::v1::{ObjectKind, ServiceSummary};
-use swarm_proto::{legacy, v1};
 
 use super::{Screen, empty_logs};
 use crate::applications::{Application, ApplicationDetails};
@@ -13,7 +13,7 @@ use crate::parts::{
     operations_in_progress, problem_list, render_graph, replica_summary, rollback_link, stack_actions,
     stack_definition,
 };
-use crate::text::{sanitize, sanitize_changes};
+use crate::text::{sanitize, sanitize_changes, without_service_revision};
 use crate::view::{Action, LogScope, url_encode};
 
 /// The list of a large stack consists of this many live elements, so that one change does not resend all services.
@@ -91,7 +91,7 @@ fn revision_history(ctx: &RenderContext<'_>, name: &str, revisions: &[v1::stack:
             ol.history {
                 @for (age, revision) in revisions.iter().rev().enumerate() {
                     li.bad[revision.outcome() == v1::stack::revision::Outcome::Failed] {
-                        p { "Revision " (revision.number) ": " (sanitize(&legacy::without_service_revision(&revision.status()))) }
+                        p { "Revision " (revision.number) ": " (sanitize(&without_service_revision(&revision.status()))) }
                         @if age > 0 { (rollback_link(ctx, Action::RollBackStack, name, revision.number)) }
                         small {
                             time { (ctx.clock.format_time(revision.at)) } " by " (revision.author())

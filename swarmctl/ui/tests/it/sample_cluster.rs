@@ -314,7 +314,7 @@ impl v1::overview_server::Overview for FakeManager {
 }
 
 fn fact(name: &str, value: &str) -> v1::explanation::Fact {
-    v1::explanation::Fact { name: name.to_owned(), value: value.to_owned(), items: Vec::new() }
+    v1::explanation::Fact { name: name.to_owned(), value: value.to_owned(), items: vec![value.to_owned()] }
 }
 
 fn task(service: &str, slot: u32) -> v1::Task {
@@ -345,8 +345,21 @@ fn event(ago: u64, kind: ObjectKind, name: &str, verb: &str, difference: &str) -
         name: name.to_owned(),
         verb: verb.to_owned(),
         difference: difference.to_owned(),
+        details: Some(v1::EventDetails { brief: difference.to_owned(), ..Default::default() }),
         actor: if kind == ObjectKind::Service { "ops-1".to_owned() } else { String::new() },
         ..Default::default()
+    }
+}
+
+/// Changes the tag of the image `shop/IMAGE`.
+fn image_event(ago: u64, name: &str, verb: &str, image: &str, [before, after]: [&str; 2]) -> v1::Event {
+    let [image_before, image_after] = [before, after].map(|tag| format!("shop/{image}:{tag}"));
+    let event =
+        event(ago, ObjectKind::Service, name, verb, &format!("image {image_before} -> {image_after}"));
+    let brief = format!("image {before} → {after}");
+    v1::Event {
+        details: Some(v1::EventDetails { image_before, image_after, brief, ..Default::default() }),
+        ..event
     }
 }
 
@@ -357,11 +370,11 @@ fn history(name: &str) -> Vec<v1::Event> {
         ..event(300, ObjectKind::Task, &format!("{name}.11"), "finish", message)
     };
     vec![
-        event(6, ObjectKind::Service, name, "update", "image shop/web:2.14.0 -> shop/web:2.15.0"),
+        image_event(6, name, "update", "web", ["2.14.0", "2.15.0"]),
         failed,
         event(3_000, ObjectKind::Service, name, "update", "replicas 10 -> 12"),
-        event(9_000, ObjectKind::Service, name, "rollback", "image shop/web:2.14.1 -> shop/web:2.14.0"),
-        event(9_200, ObjectKind::Service, name, "update", "image shop/web:2.13.0 -> shop/web:2.14.1"),
+        image_event(9_000, name, "rollback", "web", ["2.14.1", "2.14.0"]),
+        image_event(9_200, name, "update", "web", ["2.13.0", "2.14.1"]),
     ]
 }
 
@@ -374,17 +387,11 @@ impl v1::events_server::Events for FakeManager {
     ) -> Result<Response<Self::SubscribeStream>, Status> {
         let events = [
             event(555, ObjectKind::Service, "media_thumbs", "update", "replicas 4 -> 6"),
-            event(
-                40,
-                ObjectKind::Service,
-                "shop_worker",
-                "update",
-                "image shop/worker:5.2.0 -> shop/worker:5.3.0",
-            ),
+            image_event(40, "shop_worker", "update", "worker", ["5.2.0", "5.3.0"]),
             event(35, ObjectKind::Service, "shop_web", "update", "label.auth none -> hunter2"),
             event(30, ObjectKind::Service, "shop_web", "rollback", "manual rollback to revision 16"),
             event(19, ObjectKind::Node, "ams-09", "down", "host is unreachable"),
-            event(6, ObjectKind::Service, "shop_web", "update", "image shop/web:2.14.0 -> shop/web:2.15.0"),
+            image_event(6, "shop_web", "update", "web", ["2.14.0", "2.15.0"]),
         ];
         Ok(Response::new(stream::iter(events.map(Ok)).chain(stream::pending()).boxed()))
     }
@@ -438,7 +445,8 @@ pub async fn serve_with(overview: watch::Receiver<v1::ClusterOverview>, response
         .add_service(FixedService::<4>(Arc::clone(&responses)))
         .add_service(FixedService::<5>(Arc::clone(&responses)))
         .add_service(FixedService::<6>(Arc::clone(&responses)))
-        .add_service(FixedService::<7>(responses))
+        .add_service(FixedService::<7>(Arc::clone(&responses)))
+        .add_service(FixedService::<8>(responses))
         .serve_with_incoming(TcpListenerStream::new(listener));
     tokio::spawn(server);
     let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("an address");

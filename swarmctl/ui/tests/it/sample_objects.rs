@@ -19,7 +19,7 @@ use tonic::body::Body;
 use super::{MINUTE, now};
 
 const DAY: u64 = 24 * 60 * MINUTE;
-const SERVICE_NAMES: [&str; 8] = [
+const SERVICE_NAMES: [&str; 9] = [
     "swarm.v1.Volumes",
     "swarm.v1.Routes",
     "swarm.v1.Images",
@@ -28,6 +28,7 @@ const SERVICE_NAMES: [&str; 8] = [
     "swarm.v1.TaskStreams",
     "swarm.v1.Stacks",
     "swarm.v1.Nodes",
+    "swarm.v1.Clusters",
 ];
 
 /// The encoded messages or the error of each method, e.g. `Volumes/List`. Other methods never respond.
@@ -119,6 +120,7 @@ pub fn responses(suffix: &str) -> Responses {
             v1::ListStacksResponse { stacks: vec![v1::Stack { revisions: Vec::new(), ..stack() }] }
                 .encode_to_vec(),
         ),
+        ("Clusters/GetProxy", Vec::new()),
         ("Nodes/List", Vec::new()),
         ("Volumes/List", v1::ListVolumesResponse { volumes: volumes(suffix) }.encode_to_vec()),
         ("Volumes/ListUnregistered", Vec::new()),

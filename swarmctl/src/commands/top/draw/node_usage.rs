@@ -1,4 +1,4 @@
-//! Draws the measured memory and disk use of nodes. Nothing is drawn if no node reports it, as in an older cluster.
+//! Draws the measured memory and disk use of nodes. Nothing is drawn if no node reports it.
 
 use swarm_proto::v1;
 

@@ -1,7 +1,7 @@
 //! Draws problems and operations in progress, one line each in shared columns. The selected entry is expanded.
 
 use ratatui_core::style::Style;
-use swarm_proto::{legacy, v1};
+use swarm_proto::v1;
 
 use super::super::rows::{DIM, ERROR, IN_PROGRESS, PLAIN, Row, WARNING, sanitize, width, wrap_text};
 use super::super::state::{ListedProblem, Selection, TopState};
@@ -203,7 +203,7 @@ fn in_progress_selection(operation: &v1::UnderWay) -> Selection {
 /// Builds an operation's list entry. Its progress text is split between the state and text columns.
 fn in_progress_entry(operation: &v1::UnderWay, state: &TopState) -> ListEntry {
     let subject = operation.subject.clone().unwrap_or_default();
-    let mut progress = legacy::progress_parts(operation).into_iter();
+    let mut progress = operation.progress_parts.iter().map(String::as_str);
     let first_part = progress.next().unwrap_or_default();
     let bar = state.service(&subject.id).filter(|service| !service.slots.is_empty());
     let end = short_time(operation.expected_end, state);
