@@ -206,11 +206,10 @@ fn one_off_task(mut task: v1::TaskSpec, env: Vec<String>, args: &ComposeRunArgs)
     container.chosen_addresses.clear();
     if let Some(entrypoint) = &args.entrypoint {
         // As in Compose, an empty entrypoint without a command leaves the image's command to run.
-        let keeps_image_command = entrypoint.trim().is_empty() && command.is_empty();
-        container.entrypoint = if keeps_image_command {
-            empty_values::without_entrypoint()
-        } else {
-            parse::entrypoint(entrypoint)
+        container.entrypoint = match (entrypoint.is_empty(), command.is_empty()) {
+            (true, true) => empty_values::without_entrypoint(),
+            (true, false) => vec![String::new()],
+            (false, _) => entrypoint.to_vec(),
         };
     }
     if args.entrypoint.is_some() || !command.is_empty() {
