@@ -365,7 +365,7 @@ async fn a_form_offers_its_command_only_if_it_is_valid_and_the_operator_may_run_
     let admin = Browser::open(sample_cluster::healthy()).await;
     let reader = Browser::open_as(OperatorRole::ReadOnly, sample_cluster::healthy()).await;
     for (form, command) in [
-        ("service/web/scale?replicas=0", "service scale web=0"),
+        ("service/web/scale?replicas=0", "service scale 'web=0'"),
         ("service/web/rollback?to=2", "service rollback --to 2 web"),
         ("stack/shop/rollback?to=1", "stack rollback --to 1 shop"),
         ("stack/shop/stop", "compose -p shop stop"),
