@@ -238,12 +238,11 @@ impl DataDir {
     }
 
     pub fn save_record(&self, record: &MembershipRecord) -> anyhow::Result<()> {
-        let (path, new) = (self.record_file(), self.0.join("node.json.new"));
+        let path = self.record_file();
         let written = || {
-            std::fs::write(&new, serde_json::to_vec_pretty(record)?)?;
-            std::fs::File::open(&new)?.sync_all()?;
-            std::fs::rename(&new, &path)?;
-            std::fs::File::open(&self.0)?.sync_all()
+            let mut file = atomic_write_file::AtomicWriteFile::open(&path)?;
+            serde_json::to_writer_pretty(&mut file, record)?;
+            file.commit()
         };
         written().with_context(|| format!("cannot write {}", path.display()))
     }
