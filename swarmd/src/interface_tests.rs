@@ -1,4 +1,4 @@
-//! Compares both command lines and the configuration file with the snapshots in `tests/interface`.
+//! Compares both command lines and the configuration file with the snapshot in `tests/interface`.
 
 use clap::CommandFactory;
 use swarm_interface::{Error, check_with, command_line};

@@ -1,4 +1,4 @@
-//! Compares the routes and API versions that the server serves with the snapshots in `tests/interface`.
+//! Compares the routes and API versions that the server serves with the snapshot in `tests/interface`.
 
 use std::time::Duration;
 

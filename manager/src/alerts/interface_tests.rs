@@ -1,4 +1,4 @@
-//! Compares the webhook's body with the snapshots in `tests/interface`.
+//! Compares the webhook's body with the snapshot in `tests/interface`.
 
 use swarm_interface::{Error, Facts, json};
 use swarm_manager_core::api::Problem;

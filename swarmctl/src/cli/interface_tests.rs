@@ -1,4 +1,4 @@
-//! Compares the commands and flags with the snapshots in `tests/interface`.
+//! Compares the commands and flags with the snapshot in `tests/interface`.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Compares the exit codes that need no cluster with the snapshots in `tests/interface`.
+//! Compares the exit codes that need no cluster with the snapshot in `tests/interface`.
 
 use std::process::{Command, Stdio};
 
@@ -24,9 +24,6 @@ const COMMAND_LINES: &[&str] = &[
     "service create --credential-spec file://a image",
 ];
 
-/// Releases rejected this flag as unknown. It is now supported, and the command needs a cluster.
-const NOW_SUPPORTED: &str = "swarmctl service create --with-registry-auth image: exit 64";
-
 #[test]
 fn exit_codes_are_compatible_with_releases() -> Result<(), Error> {
     let home = tempfile::tempdir().unwrap();
@@ -44,9 +41,5 @@ fn exit_codes_are_compatible_with_releases() -> Result<(), Error> {
     // The script is larger than a pipe's buffer, so the write fails even if another test's child inherits the reader.
     let (_, closed) = std::io::pipe().unwrap();
     facts.insert(format!("swarmctl completion bash | true: exit {}", code("completion bash", closed.into())));
-    let verify = |fact: &str| match fact == NOW_SUPPORTED || facts.contains(fact) {
-        true => Ok(()),
-        false => Err("removed or changed".to_owned()),
-    };
-    swarm_interface::check_with("exit-codes-offline", || facts.clone(), verify)
+    swarm_interface::check("exit-codes-offline", &facts)
 }

@@ -13,18 +13,18 @@ use crate::{Error, Facts, check_with};
 
 const ACCEPTS: &str = "accepts: ";
 
-/// Checks `root` against the snapshots that are named after it. Fails if a command line of a release no longer works.
+/// Checks `root` against the part of the snapshot that is named after it. Fails if one of its command lines no longer works.
 pub fn check(mut root: Command) -> Result<(), Error> {
     root.build();
     // Checked in every run, so that a release can always be recorded.
     let mut without_sample = Vec::new();
     for (path, command) in commands(&root) {
         let arguments =
-            own_arguments(&root, command).into_iter().filter(|arg| !examples::has_sample_value(arg));
+            visible_arguments(&root, command).into_iter().filter(|arg| !examples::has_sample_value(arg));
         without_sample.extend(arguments.map(|arg| format!("{path} {arg}")));
     }
     assert!(without_sample.is_empty(), "add valid values to SPECIAL_VALUES for {without_sample:#?}");
-    let (names, mut parser) = (name_facts(&root), root.clone());
+    let (names, mut parser) = (name_facts(&root, own_arguments), root.clone());
     check_with(root.get_name(), || record(&root), |fact| verify(&mut parser, &names, fact))
 }
 
@@ -37,9 +37,9 @@ pub fn commands(root: &Command) -> Vec<(String, &Command)> {
 }
 
 fn record(root: &Command) -> Facts {
-    let (mut facts, mut parser) = (name_facts(root), root.clone());
+    let (mut facts, mut parser) = (name_facts(root, visible_arguments), root.clone());
     for (path, command) in commands(root) {
-        let lines = examples::generate(&mut parser, &path, &own_arguments(root, command));
+        let lines = examples::generate(&mut parser, &path, &visible_arguments(root, command));
         facts.extend(lines.iter().map(|line| format!("{ACCEPTS}{line}")));
     }
     facts
@@ -69,12 +69,16 @@ fn own_arguments<'a>(root: &Command, command: &'a Command) -> Vec<&'a Arg> {
     command.get_arguments().filter(|arg| std::ptr::eq(root, command) || !is_inherited(arg)).collect()
 }
 
-fn name_facts(root: &Command) -> Facts {
+fn visible_arguments<'a>(root: &Command, command: &'a Command) -> Vec<&'a Arg> {
+    own_arguments(root, command).into_iter().filter(|arg| !arg.is_hide_set()).collect()
+}
+
+fn name_facts(root: &Command, arguments: for<'a> fn(&Command, &'a Command) -> Vec<&'a Arg>) -> Facts {
     let mut facts = Facts::new();
     for (path, command) in commands(root) {
         facts.insert(format!("{path}: command"));
         facts.extend(command.get_all_aliases().map(|alias| format!("{path}: alias {alias}")));
-        for arg in own_arguments(root, command) {
+        for arg in arguments(root, command) {
             let name = match (arg.get_long(), arg.get_short(), arg.get_index()) {
                 (Some(long), ..) => format!("--{long}"),
                 (None, Some(short), _) => format!("-{short}"),
@@ -116,7 +120,8 @@ mod tests {
 
     fn program(change: fn(Command) -> Command) -> Command {
         let create = Command::new("create").alias("new").args([
-            Arg::new("force").long("force").short('f').hide(true).action(ArgAction::SetTrue),
+            Arg::new("force").long("force").short('f').action(ArgAction::SetTrue),
+            Arg::new("hidden").long("hidden").hide(true).action(ArgAction::SetTrue),
             Arg::new("mode").long("mode").value_parser(["a", "b"]).env("INTERFACE_TEST_MODE"),
             Arg::new("port").long("port").value_parser(clap::value_parser!(u16)).action(ArgAction::Append),
             Arg::new("name").required(true),
@@ -129,7 +134,7 @@ mod tests {
 
     fn broken(change: fn(Command) -> Command) -> Vec<String> {
         let mut current = program(change);
-        let names = name_facts(&current);
+        let names = name_facts(&current, own_arguments);
         record(&program(|it| it)).into_iter().filter(|it| verify(&mut current, &names, it).is_err()).collect()
     }
 
@@ -140,6 +145,8 @@ mod tests {
         passes(|it| it.mut_arg("mode", |arg| arg.value_parser(["a", "b", "c"])));
         passes(|it| it.mut_arg("mode", |arg| arg.help("Other help").value_name("OTHER")));
         passes(|it| it.mut_args(|arg| arg.required(false)));
+        passes(|it| it.mut_arg("force", |arg| arg.hide(true)));
+        passes(|it| it.mut_arg("hidden", |arg| arg.long("renamed")));
     }
 
     #[test]

@@ -1,10 +1,8 @@
-//! Compares the current interface with the snapshots of all releases, and records the snapshot of a new release.
+//! Compares the current interface with the snapshot of the previous release, and records a new snapshot.
 
 use std::collections::BTreeSet;
-use std::fmt;
-use std::fs::{self, File};
-use std::io::{ErrorKind, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::{fmt, fs};
 
 const RECORD_VARIABLE: &str = "RECORD_INTERFACE";
 const MAX_LISTED_FACTS: usize = 50;
@@ -21,7 +19,7 @@ impl fmt::Debug for Error {
     }
 }
 
-/// Checks that `current` contains every fact that a release recorded for `part`. Fails if no release has this part.
+/// Checks that `current` contains every fact that the snapshot has for `part`. Fails if it has none.
 pub fn check(part: &str, current: &Facts) -> Result<(), Error> {
     check_with(part, || current.clone(), |fact| contains(current, fact))
 }
@@ -32,10 +30,11 @@ pub fn check_with(
     record: impl FnOnce() -> Facts,
     verify: impl FnMut(&str) -> Result<(), String>,
 ) -> Result<(), Error> {
-    if let Ok(release) = std::env::var(RECORD_VARIABLE) {
-        write(&releases().join(release), part, &record())?;
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("snapshot/{part}.txt"));
+    if std::env::var_os(RECORD_VARIABLE).is_some() {
+        write(&path, &record())?;
     }
-    compare(&releases(), part, verify)
+    compare(&path, verify)
 }
 
 pub(crate) fn contains(current: &Facts, fact: &str) -> Result<(), String> {
@@ -50,54 +49,25 @@ pub(crate) fn contains(current: &Facts, fact: &str) -> Result<(), String> {
     }
 }
 
-pub(crate) fn releases() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("releases")
-}
-
-fn write(release: &Path, part: &str, facts: &Facts) -> Result<(), Error> {
-    let path = release.join(format!("{part}.txt"));
+fn write(path: &Path, facts: &Facts) -> Result<(), Error> {
     let text: String = facts.iter().map(|fact| format!("{fact}\n")).collect();
-    fs::create_dir_all(release)
-        .and_then(|()| File::create_new(&path)?.write_all(text.as_bytes()))
-        .map_err(|error| Error(format!("cannot record {}: {error}", path.display())))
+    fs::write(path, text).map_err(|error| Error(format!("cannot record {}: {error}", path.display())))
 }
 
-fn compare(
-    releases: &Path,
-    part: &str,
-    mut verify: impl FnMut(&str) -> Result<(), String>,
-) -> Result<(), Error> {
-    let (mut checked, mut broken) = (0, Vec::new());
-    for release in file_names(releases) {
-        let file = format!("{release}/{part}.txt");
-        let text = match fs::read_to_string(releases.join(&file)) {
-            Ok(text) => text,
-            // A release can be older than a part. The test in `releases.rs` detects a missing file.
-            Err(error) if error.kind() == ErrorKind::NotFound => continue,
-            Err(error) => return Err(Error(format!("cannot read {file}: {error}"))),
-        };
-        for (number, fact) in (1..).zip(text.lines()) {
-            checked += 1;
-            if let Err(cause) = verify(fact) {
-                broken.push(format!("  {file}:{number}: {fact} ({cause})\n"));
-            }
-        }
-    }
-    match (checked, broken.len()) {
-        (0, _) => Err(Error(format!("no release in {} has facts in {part}.txt", releases.display()))),
-        (_, 0) => Ok(()),
-        (_, count) => Err(Error(format!(
-            "incompatible change: {count} released facts in {} are no longer true:\n{}\
-             Keep the old form working beside the new one. Do not edit the snapshot of a release.\n",
-            releases.display(),
+fn compare(path: &Path, mut verify: impl FnMut(&str) -> Result<(), String>) -> Result<(), Error> {
+    let file = path.display();
+    let text = fs::read_to_string(path).map_err(|error| Error(format!("cannot read {file}: {error}")))?;
+    let describe = |(number, fact)| verify(fact).err().map(|cause| format!("  {number}: {fact} ({cause})\n"));
+    let broken: Vec<String> = (1..).zip(text.lines()).filter_map(describe).collect();
+    match broken.len() {
+        _ if text.is_empty() => Err(Error(format!("{file} is empty"))),
+        0 => Ok(()),
+        count => Err(Error(format!(
+            "incompatible change: {count} lines of {file} are no longer true:\n{}\
+             Keep the old form working. Delete a line only if the release neither documents nor uses the item.\n",
             broken[..count.min(MAX_LISTED_FACTS)].concat(),
         ))),
     }
-}
-
-pub(crate) fn file_names(directory: &Path) -> BTreeSet<String> {
-    let entries = fs::read_dir(directory).unwrap_or_else(|error| panic!("{}: {error}", directory.display()));
-    entries.map(|entry| entry.expect("a directory entry").file_name().to_string_lossy().into()).collect()
 }
 
 #[cfg(test)]
@@ -109,29 +79,21 @@ mod tests {
     }
 
     #[test]
-    fn additions_pass_and_a_removal_from_any_release_fails() {
-        let releases = tempfile::tempdir().unwrap();
-        write(&releases.path().join("old"), "part", &facts(&["a", "b"])).unwrap();
-        write(&releases.path().join("new"), "part", &facts(&["a", "c"])).unwrap();
-        let check =
-            |part, current: &[&str]| compare(releases.path(), part, |fact| contains(&facts(current), fact));
-        check("part", &["a", "b", "c", "d"]).unwrap();
-        assert!(check("part", &["a", "c"]).unwrap_err().0.contains("old/part.txt:2: b "));
-        assert!(check("part", &["a", "b"]).unwrap_err().0.contains("new/part.txt:2: c "));
-        assert!(check("other", &["a"]).is_err(), "a part without a snapshot must not pass");
+    fn additions_pass_and_a_removal_fails() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("part.txt");
+        let check = |current: &[&str]| compare(&path, |fact| contains(&facts(current), fact));
+        assert!(check(&["a"]).is_err(), "a part without a snapshot must not pass");
+        write(&path, &facts(&[])).unwrap();
+        assert!(check(&["a"]).is_err(), "an empty snapshot must not pass");
+        write(&path, &facts(&["a", "b"])).unwrap();
+        check(&["a", "b", "c"]).unwrap();
+        assert!(check(&["a", "c"]).unwrap_err().0.contains("2: b "));
     }
 
     #[test]
     fn a_changed_fact_shows_its_replacement() {
         let current = facts(&["ls: exit 2", "ls -q: exit 0"]);
         assert_eq!(contains(&current, "ls: exit 1"), Err("now: exit 2".to_owned()));
-    }
-
-    #[test]
-    fn recording_does_not_overwrite_a_snapshot() {
-        let release = tempfile::tempdir().unwrap();
-        write(release.path(), "part", &facts(&["a"])).unwrap();
-        write(release.path(), "part", &facts(&["b"])).unwrap_err();
-        assert_eq!(fs::read_to_string(release.path().join("part.txt")).unwrap(), "a\n");
     }
 }

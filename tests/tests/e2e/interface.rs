@@ -1,4 +1,4 @@
-//! Compares JSON output, table headers, exit codes, HTTP routes and metrics with the snapshots in `tests/interface`.
+//! Compares JSON output, table headers, exit codes, HTTP routes and metrics with the snapshot in `tests/interface`.
 
 mod exit_codes;
 mod metrics;

@@ -1,4 +1,4 @@
-//! Compares the keys of the Compose specification that a cluster accepts with the snapshots in `tests/interface`.
+//! Compares the keys of the Compose specification that a cluster accepts with the snapshot in `tests/interface`.
 
 use swarm_interface::{Error, Facts, check_with};
 

@@ -1,4 +1,4 @@
-//! Compares the keys of `x-swarm` with the snapshots in `tests/interface`, whose services must all still translate.
+//! Compares the keys of `x-swarm` with the snapshot in `tests/interface`, whose services must all still translate.
 
 use std::collections::BTreeSet;
 
