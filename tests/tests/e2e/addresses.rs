@@ -81,6 +81,7 @@ fn check_traffic(cluster: &Cluster) -> Result<(), String> {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn workers_keep_their_containers_and_volumes_at_new_addresses() {
     let mut cluster = start(1);
     cluster.ctl_ok(

@@ -215,6 +215,7 @@ impl Server {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_failed_replacement_brings_back_the_stack_that_served() {
     let options = Options { nodes: 1, small_disks: 1, disk_bytes: Some(10 << 30), ..Options::default() };
     let server = Server::with(options).with_stack_to_replace("broken");
@@ -234,6 +235,7 @@ fn a_failed_replacement_brings_back_the_stack_that_served() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_replaced_stack_returns_if_the_command_is_killed_before_its_deployment() {
     let server = Server::start(1).with_stack_to_replace("docker");
     server.kill_command("adopt --replace", 1);
@@ -290,6 +292,7 @@ fn changes_in_docker_after_an_adoption_are_reported_and_never_overwritten_silent
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn status_reports_a_directory_that_docker_writes_to_or_that_was_left_behind() {
     let server = Server::start(1);
     let project = "{name: shop, services: {db: {image: 'busybox:1', init: true, volumes: ['./dir:/dir']}}}";
@@ -311,6 +314,7 @@ fn status_reports_a_directory_that_docker_writes_to_or_that_was_left_behind() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn shared_data_stops_an_adoption_and_a_crash_loop_after_the_way_back_is_reported() {
     let server = Server::start(1).with_project();
     for mount in ["shop_data:/shared", "shop_data:/shared:ro"] {
@@ -367,6 +371,7 @@ fn a_volume_that_was_created_again_does_not_replace_the_data_in_docker() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn an_adoption_finishes_after_its_command_or_its_daemon_was_killed() {
     interrupt(&[(0, 1), (1, 0)]);
 }
@@ -406,6 +411,7 @@ secrets: {key: {file: ./key}}
 configs: {settings: {file: ./key}}";
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_swarm_stack_without_its_file_moves_in_from_the_node_of_each_task() {
     let server = Server::start(2);
     let (cluster, other) = (&server.cluster, DockerEngine::beside(&server.cluster, 1).unwrap());

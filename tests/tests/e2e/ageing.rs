@@ -14,6 +14,7 @@ fn build(cluster: &Cluster, name: &str, script: &str) {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_lack_of_inodes_evicts_caches_but_not_the_images_of_idle_services() {
     let cluster = small_cluster();
     ["job", "stopped", "unused"].iter().for_each(|it| build(&cluster, it, ""));
@@ -64,6 +65,7 @@ fn a_leader_evicts_caches_before_it_rejects_a_change() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn an_incoming_volume_evicts_the_build_cache() {
     let options = Options { nodes: 2, small_disks: 2, disk_bytes: Some(2 << 30), ..Options::default() };
     let cluster = Cluster::with(options).with_busybox();
@@ -76,6 +78,7 @@ fn an_incoming_volume_evicts_the_build_cache() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn status_suggests_a_retention_that_keeps_the_newest_the_used_and_the_named_tags() {
     let cluster = small_cluster();
     build(&cluster, "app:latest", "head -c 8000000 /dev/urandom >/blob");

@@ -69,6 +69,7 @@ fn check_schedule(cluster: &Cluster, directory: &Path) {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_destroyed_volume_is_restored_from_its_backup() {
     let cluster = Cluster::start(2).with_busybox();
     let directory = cluster.directory().join("nas");
@@ -204,6 +205,7 @@ fn assert_restored(cluster: &Cluster) {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn volumes_of_a_down_node_are_restored_before_their_service_starts() {
     let mut cluster = cluster_with_backups();
     cluster.crash_host(2);
@@ -247,6 +249,7 @@ fn volumes_of_a_down_node_are_restored_before_their_service_starts() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn volumes_of_a_removed_node_are_restored_for_a_service_without_replicas() {
     let mut cluster = cluster_with_backups();
     cluster.ctl_ok("service scale db=0");

@@ -4,6 +4,7 @@ use swarm_test_support::BoundedChild;
 use swarm_tests::e2e::{Cluster, Options};
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn invalid_services_are_rejected_with_the_invalid_value() {
     let cluster = Cluster::start(1).with_busybox();
     let create = |rest: &str| format!("service create --name x {rest}");

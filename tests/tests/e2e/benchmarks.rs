@@ -13,6 +13,7 @@ use swarm_tests::e2e::{
 };
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_benchmark_reports_all_missing_peers_before_it_starts() {
     let empty = tempfile::tempdir().unwrap();
     for (arguments, peers) in [
@@ -35,6 +36,7 @@ fn a_benchmark_reports_all_missing_peers_before_it_starts() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn an_interrupted_benchmark_leaves_nothing_behind() {
     for interruption in [Signal::INT, Signal::TERM, Signal::HUP] {
         check_interruption("swarm-bench", &["up", "--services=1", "--rounds=1000"], interruption);

@@ -128,6 +128,7 @@ fn a_killed_build_leaks_nothing_and_its_finished_steps_stay_cached() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn nodes_of_the_service_fetch_finished_layers_while_later_steps_run() {
     let cluster = Cluster::start(3);
     cluster.load(&busybox_image("base:1"));

@@ -3,6 +3,7 @@
 use swarm_tests::chaos::{Fault, Options, run};
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_killed_leader_a_power_loss_and_an_outage_are_survived() {
     let faults = vec![Fault::KillLeader, Fault::CrashHost, Fault::KillWorkerProcesses];
     assert!(faults.iter().any(|fault| fault.is_outage()));

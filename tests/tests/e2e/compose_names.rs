@@ -5,6 +5,7 @@ use swarm_tests::e2e::Cluster;
 const LONG_NAME: &str = "a-service-whose-name-is-too-long-once-the-stack-name-is-added";
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn services_networks_and_configs_have_any_name_that_compose_accepts() {
     let cluster = Cluster::start(1).with_busybox();
     let names = ["app", "app.test", "app.1", "_db_", LONG_NAME];

@@ -15,6 +15,7 @@ fn process_exists(pid: i32) -> bool {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_crash_loop_is_reported_with_its_cause() {
     let cluster = Cluster::start(1).with_busybox().with_demo();
     cluster.ctl_ok("service create -d --name loop --restart-delay 10ms busybox:1 sh -c 'exit 42'");
@@ -59,6 +60,7 @@ fn an_agents_crash_leaves_its_containers_running_and_they_are_adopted() {
 
 /// A host's firewall can be reloaded at any time, even while `swarmd` is not running.
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_firewall_flush_while_the_daemon_is_down_drops_no_connection() {
     let mut cluster = Cluster::start(2).with_busybox().with_demo();
     cluster.ctl_ok("service create --name web -p 8080:80 --constraint node.hostname==node-2 demo:1");
@@ -110,6 +112,7 @@ impl KeepAliveConnection {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_managers_crash_loses_nothing_and_disturbs_no_container() {
     let mut cluster = Cluster::start(3).with_busybox().with_demo();
     cluster.ctl_ok("service create --name web --replicas 3 -p 8080:80 demo:1");
@@ -151,6 +154,7 @@ fn a_managers_crash_loses_nothing_and_disturbs_no_container() {
 
 /// Regression test: a single manager mistook its own stall for unresponsive nodes, and restarted every container.
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn pausing_a_daemon_for_five_seconds_replaces_no_container() {
     let mut cluster = Cluster::start(3).with_busybox().with_demo();
     cluster.ctl_ok("service create --name web --replicas 3 -p 8080:80 demo:1");
@@ -171,6 +175,7 @@ fn pausing_a_daemon_for_five_seconds_replaces_no_container() {
 
 /// Without a leader, the remaining node must detect by itself which backends are reachable.
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn an_isolated_node_serves_requests_from_its_local_task() {
     let cluster = Cluster::start(3).with_busybox().with_demo();
     cluster.ctl_ok("service create --name web --replicas 3 -p 8080:80 demo:1");

@@ -166,6 +166,7 @@ fn ports_with_host_addresses_are_proxied_only_at_those_addresses() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_udp_sender_with_a_fixed_source_port_follows_the_service() {
     let dev = DevCluster::start(unique_name(), home());
     let image = busybox_image("busybox:1").write(dev.home.path());

@@ -79,6 +79,7 @@ fn a_task_gets_cdi_devices_with_their_container_edits() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn an_unusable_nfs_server_fails_only_its_task() {
     let cluster = cluster(&[]);
     create(&cluster, "files", "--detach --mount=type=nfs,source=127.0.0.1:/srv,target=/data");

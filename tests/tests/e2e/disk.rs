@@ -65,6 +65,7 @@ fn versions_in(output: &str, part: &str) -> Option<u64> {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn pruning_frees_what_it_reports_even_on_a_full_manager() {
     const DF: &str = "system df --nodes --format json";
     let cluster = Cluster::with(Options { nodes: 1, small_disks: 1, ..Options::default() }).with_demo();

@@ -85,6 +85,7 @@ impl Project {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn docker_commands_accept_short_service_names() {
     let shop = Project::start(COMPOSE);
     assert_eq!(shop.ok("compose ps -q"), "");
@@ -180,6 +181,7 @@ volumes: {data: {}}
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn logs_of_several_tasks_are_in_time_order() {
     let shop = Project::start(COMPOSE);
     shop.ok("compose up web");

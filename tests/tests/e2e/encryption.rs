@@ -102,6 +102,7 @@ fn encrypted_network_traffic_cannot_be_read_or_forged_between_hosts() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn cluster_wide_encryption_covers_all_traffic_and_drops_no_connection() {
     let mut cluster = Cluster::start(2).with_demo();
     cluster.ctl_ok("network create --opt encrypted bank");
@@ -272,6 +273,7 @@ impl DatagramStream {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn encrypted_traffic_passes_with_jumbo_frames() {
     if !swarm_test_support::require_program("ip") {
         return;

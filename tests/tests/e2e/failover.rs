@@ -28,6 +28,7 @@ volumes: {data: }
 ";
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_stacks_volumes_leave_a_dead_disk_together_and_clients_reconnect() {
     let mut cluster = Cluster::with(Options {
         nodes: 3,

@@ -39,6 +39,7 @@ fn an_update_to_an_unhealthy_version_rolls_back_and_loses_no_request() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_task_that_becomes_unhealthy_gets_no_requests_and_is_replaced() {
     let cluster = cluster(&[server_image("1", "! test -e /sick || { echo sick; exit 4; }")]);
     cluster.ctl_ok("service create --name web --replicas 2 -p 8080:80 --restart-delay 100ms demo:1");

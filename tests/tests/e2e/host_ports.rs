@@ -63,6 +63,7 @@ fn a_loopback_port_is_reachable_only_on_each_node_itself() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn up_warns_of_a_loopback_port_that_a_host_program_holds() {
     let web = "{image: 'busybox:1', init: true, command: sleep 1d, ports: ['127.0.0.1:8081:80']}";
     let shop = Project::start(&format!("name: shop\nservices: {{web: {web}}}"));
@@ -89,6 +90,7 @@ fn a_neighbour_cannot_route_to_a_loopback_port() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn updates_move_a_port_between_host_addresses() {
     let cluster = Cluster::start(2).with_demo();
     let [first, second] = [1, 2].map(|node| cluster.endpoint(node, 8080));
@@ -126,6 +128,7 @@ services:
 ";
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn port_ranges_are_published_and_shown_compactly() {
     let shop = Project::start(RANGES);
     shop.0.load(&demo_image("demo:1", "1"));
@@ -240,6 +243,7 @@ fn port_forward_relays_connections_to_unpublished_ports() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn port_forward_fails_at_once_without_a_task_a_free_port_or_the_role() {
     let cluster = Cluster::start(2).with_demo();
     cluster.ctl_ok("service create --name web --constraint node.hostname==node-2 demo:1");

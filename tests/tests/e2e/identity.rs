@@ -157,6 +157,7 @@ impl Load {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn the_root_ca_is_rotated_under_load_without_a_failed_request() {
     let mut cluster = Cluster::with(Options { nodes: 5, managers: 3, unformed: true, ..Options::default() });
     cluster.init();
@@ -306,6 +307,7 @@ fn wait_expired(cluster: &Cluster, number: u16) {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_node_whose_managers_were_all_replaced_rejoins_with_a_token() {
     let mut cluster = Cluster::start(3).with_demo();
     cluster.ctl_ok("service create --name web --replicas 3 demo:1");
@@ -340,6 +342,7 @@ const SHORT_LIFETIME: Duration = Duration::from_secs(5);
 const LONG_LIFETIME: Duration = Duration::from_secs(90 * 24 * 60 * 60);
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_node_whose_certificate_expired_while_it_was_off_rejoins_with_a_token() {
     let mut cluster = Cluster::start(3).with_demo();
     cluster.ctl_ok("service create --name web --replicas 3 demo:1");

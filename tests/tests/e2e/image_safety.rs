@@ -31,6 +31,7 @@ fn a_load_succeeds_only_when_a_majority_of_managers_has_the_image() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_backup_with_images_restores_images_that_lost_their_name_and_reports_missing_ones() {
     let mut cluster = Cluster::with(Options { nodes: 2, spares: 1, ..Options::default() });
     let (full, plain) = (cluster.path("full.backup"), cluster.path("plain.backup"));

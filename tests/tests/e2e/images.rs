@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use swarm_tests::e2e::{Archive, Cluster, Options, append, busybox_image, demo_image, get};
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn loaded_images_run_on_every_node_and_are_protected_while_used() {
     let cluster = Cluster::start(2);
     let path = busybox_image("shop/box:1").write(cluster.directory()).display().to_string();
@@ -121,6 +122,7 @@ fn nodes_fetch_images_from_their_peers() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn nodes_fetch_only_the_changed_parts_of_a_layer() {
     let cluster = Cluster::start(3);
     cluster.load(&busybox_image("base:1"));

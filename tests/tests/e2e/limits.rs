@@ -36,6 +36,7 @@ fn memory_processes_and_cpu_are_limited() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_reservation_protects_its_task_when_the_node_runs_out_of_memory() {
     let mut cluster = Cluster::start(1).with_busybox();
     let parent = cluster.cgroup_parent(1);

@@ -131,6 +131,7 @@ fn check_tls(cluster: &Cluster) {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn journald_gets_dockers_fields_while_another_receiver_never_reads() {
     if !require_program("journalctl") {
         return;

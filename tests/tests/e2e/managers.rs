@@ -123,6 +123,7 @@ fn managers_are_demoted_removed_and_leave() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_leader_that_is_stopped_hands_over_without_a_failed_write() {
     let mut cluster = Cluster::with_managers(3, 3).with_demo();
     cluster.ctl_ok("service create -d --name web --replicas 1 demo:1");
@@ -146,6 +147,7 @@ fn a_leader_that_is_stopped_hands_over_without_a_failed_write() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn certificates_are_renewed_without_dropping_a_connection() {
     let mut cluster = Cluster::with_managers(3, 3).with_demo();
     cluster.ctl_ok("service create --name web --replicas 3 -p 8080:80 demo:1");

@@ -44,6 +44,7 @@ fn a_local_port_uses_its_nodes_tasks_and_the_health_port_reports_them() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn network_doctor_reports_unreachable_nodes_and_kernel_errors() {
     let cluster = Cluster::start(2).with_demo();
     cluster.ctl_ok("network create app");

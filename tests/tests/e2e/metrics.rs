@@ -64,6 +64,7 @@ fn the_example_configuration_and_alert_rules_pass_promtool() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn prometheus_discovers_and_scrapes_managers_and_tasks() {
     if !require_program("prometheus") {
         return;

@@ -98,6 +98,7 @@ fn workers_serve_through_a_vpn_a_small_mtu_a_path_filter_and_a_slow_link() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn workers_behind_nat_serve_and_reach_each_other_over_wireguard() {
     let shapes = [NAT, Shape { name: "other", ..NAT }];
     let cluster = start(&shapes);

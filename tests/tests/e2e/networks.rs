@@ -58,6 +58,7 @@ fn services_find_each_other_by_name_and_an_update_loses_no_request() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn services_and_published_ports_respond_over_ipv6() {
     let cluster = Cluster::start(2).with_demo();
     cluster.ctl_ok("network create --ipv6 --subnet fd00:9::/64 app");
@@ -78,6 +79,7 @@ fn services_and_published_ports_respond_over_ipv6() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_task_can_have_a_fixed_address_or_no_network() {
     let cluster = Cluster::start(2).with_busybox();
     cluster.ctl_ok("network create --ipv6 --subnet 10.9.0.0/24 --subnet fd00:9::/64 app");
@@ -104,6 +106,7 @@ fn a_task_can_have_a_fixed_address_or_no_network() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_running_service_changes_its_networks_and_the_unused_one_is_pruned() {
     let cluster = Cluster::start(1).with_busybox();
     cluster.ctl_ok("network create --subnet 10.8.0.0/24 old");

@@ -26,6 +26,7 @@ fn drop_inbound(cluster: &Cluster, node: u16, packets: &str) {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_tunnel_that_drops_only_large_or_encrypted_packets_is_reported() {
     if !require_program("nft") {
         return;
@@ -48,6 +49,7 @@ fn a_tunnel_that_drops_only_large_or_encrypted_packets_is_reported() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn nodes_with_different_mtus_are_healthy() {
     if !require_program("ip") {
         return;
@@ -68,6 +70,7 @@ fn nodes_with_different_mtus_are_healthy() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn followers_that_cannot_reach_each_other_are_reported() {
     if !require_program("nft") {
         return;
@@ -104,6 +107,7 @@ fn a_blocked_tunnel_is_reported() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_published_port_without_a_listener_is_reported() {
     let cluster = Cluster::start(1).with_busybox();
     for (name, port, listen) in
@@ -124,6 +128,7 @@ fn a_published_port_without_a_listener_is_reported() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_mount_that_hangs_is_one_problem_for_all_its_services() {
     let cluster = Cluster::start(1).with_busybox();
     let source = cluster.directory().join("files");
@@ -147,6 +152,7 @@ fn a_mount_that_hangs_is_one_problem_for_all_its_services() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_node_that_cannot_start_containers_gets_no_tasks() {
     let cluster = Cluster::start(2).with_busybox();
     // A bad spec does not count against the node.
@@ -179,6 +185,7 @@ fn a_node_that_cannot_start_containers_gets_no_tasks() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_full_disk_of_a_manager_is_reported() {
     let mut cluster = Cluster::start(1);
     let (manager, before) = (cluster.data(1).join("manager"), cluster.data(1).join("before"));

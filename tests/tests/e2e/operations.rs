@@ -31,6 +31,7 @@ fn draining_moves_tasks_and_a_leaving_node_keeps_nothing() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn host_ports_respond_only_on_their_node_and_udp_uses_the_mesh() {
     let cluster = Cluster::start(2).with_busybox().with_demo();
     let create = ["service", "create", "--name", "host", "-p", "published=9000,target=80,mode=host"];
@@ -61,6 +62,7 @@ fn host_ports_respond_only_on_their_node_and_udp_uses_the_mesh() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn list_commands_support_filters_and_formats() {
     let cluster = Cluster::start(2).with_busybox().with_demo();
     cluster.ctl_ok("service create --name web --replicas 2 -l team=shop -p 8080:80 demo:1");
@@ -86,6 +88,7 @@ fn list_commands_support_filters_and_formats() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn cluster_doctor_reports_faults() {
     let cluster = Cluster::start(2);
     let report = cluster.ctl_ok("cluster doctor");

@@ -122,6 +122,7 @@ fn check_grants_after_removal(cluster: &Cluster, alice: &Laptop, manager: &str) 
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_client_fails_over_when_its_manager_is_lost() {
     let mut cluster = Cluster::with_managers(4, 3).with_demo();
     let laptop = Laptop::connect(&cluster, "alice", "admin");

@@ -65,6 +65,7 @@ fn a_container_has_every_option_that_its_service_was_given() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn options_that_grant_root_on_a_node_require_an_admin() {
     let cluster = Cluster::start(1).with_busybox();
     let dora = Laptop::connect(&cluster, "dora", "deployer");
@@ -141,6 +142,7 @@ fn a_private_user_namespace_is_unprivileged_on_the_host_and_keeps_its_data() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn each_generic_resource_is_assigned_to_one_task() {
     let declared = ["--node-generic-resource", "gpu=GPU-a,gpu=GPU-b", "--node-generic-resource", "ssd=4"];
     let daemon_flags = declared.map(str::to_owned).to_vec();

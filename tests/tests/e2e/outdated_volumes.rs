@@ -68,6 +68,7 @@ fn a_failover_since_the_backup_is_detected_before_the_service_starts() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn without_a_failover_the_service_restarts_on_its_owner() {
     let (mut cluster, backup) = cluster_with_backup();
     restore(&mut cluster, &backup, "");
@@ -112,6 +113,7 @@ fn relocate(cluster: &Cluster) {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_restore_that_waits_for_its_nodes_never_runs_a_relocated_service_on_outdated_data() {
     let (mut cluster, backup) = cluster_with_plain_volumes();
     // The former owner is away, so it cannot name its successor.
@@ -137,6 +139,7 @@ fn a_restore_that_waits_for_its_nodes_never_runs_a_relocated_service_on_outdated
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn the_wait_for_nodes_ends_for_good_when_the_absent_node_is_removed() {
     let (mut cluster, backup) = cluster_with_plain_volumes();
     restore(&mut cluster, &backup, "--wait-for-nodes");
@@ -174,6 +177,7 @@ fn await_successor(cluster: &Cluster) {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn newer_data_on_a_former_manager_is_reported_and_can_be_adopted_after_it_joins_again() {
     let (mut cluster, backup) = cluster_with_plain_volumes();
     cluster.ctl_ok("node update --availability pause node-3");
@@ -199,6 +203,7 @@ fn newer_data_on_a_former_manager_is_reported_and_can_be_adopted_after_it_joins_
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn the_former_owner_serves_again_once_its_lost_successor_is_removed() {
     let (mut cluster, backup) = cluster_with_plain_volumes();
     relocate_from_node_2(&cluster);
@@ -212,6 +217,7 @@ fn the_former_owner_serves_again_once_its_lost_successor_is_removed() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn newer_data_from_a_relocation_since_the_backup_is_reported_and_protected() {
     let (mut cluster, backup) = cluster_with_plain_volumes();
     relocate_from_node_2(&cluster);

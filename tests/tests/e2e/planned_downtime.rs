@@ -20,6 +20,7 @@ fn task_ids_on<'a>(tasks: &'a [TaskRow], node: &str) -> Vec<&'a str> {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_slow_graceful_restart_keeps_tasks_but_a_crash_replaces_them() {
     let mut cluster = Cluster::with_managers(4, 1).with_busybox().with_demo();
     cluster.ctl_ok("cluster update --agent-silence 2s");
@@ -80,6 +81,7 @@ fn before_a_reboot_tasks_move_and_a_database_stops_gracefully() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_node_leaves_under_load_without_a_failed_request_and_is_removed_at_once() {
     let cluster = Cluster::with_managers(4, 3).with_busybox().with_demo();
     cluster.ctl_ok("service create --name web --replicas 4 -p 8080:80 demo:1");
@@ -95,6 +97,7 @@ fn a_node_leaves_under_load_without_a_failed_request_and_is_removed_at_once() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_blocked_leave_reports_the_reason_and_is_undone_when_interrupted() {
     let cluster = Cluster::with_managers(4, 3).with_busybox().with_demo();
     for (number, manager) in [(4, ""), (2, "Reachable")] {

@@ -26,6 +26,7 @@ fn mixed_cluster() -> Cluster {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn an_image_is_built_and_stored_for_each_platform_that_its_service_may_run_on() {
     let cluster = mixed_cluster();
     std::fs::create_dir_all(cluster.path("shop/files")).unwrap();

@@ -50,6 +50,7 @@ fn docker_swarm_keeps_its_ports_on_the_same_hosts() {
 
 /// Uses the ports that were the defaults before state format 10.
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn joining_nodes_adopt_the_ports_of_their_cluster() {
     let options =
         Options { nodes: 2, unformed: true, manager_port: Some(FORMER_MANAGER_PORT), ..Options::default() };

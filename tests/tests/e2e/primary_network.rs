@@ -99,6 +99,7 @@ fn a_server_that_binds_its_host_name_gets_published_traffic_also_after_a_daemon_
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_server_binds_its_service_name_and_the_doctor_accepts_that() {
     let cluster = Cluster::start(2).with_busybox().with_demo();
     // httpd accepts only numeric addresses.
@@ -148,6 +149,7 @@ fn the_primary_network_is_eth0_and_internal_networks_stay_isolated() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn ipv6_uses_the_primary_network() {
     let cluster = Cluster::start(2).with_busybox().with_demo();
     let fixed = "networks: {default: {ipv4_address: 10.9.0.50}}";
@@ -166,6 +168,7 @@ fn ipv6_uses_the_primary_network() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn health_probes_reach_a_server_that_binds_its_host_name_and_removed_rules_are_restored() {
     let cluster = Cluster::start(1).with_busybox().with_demo();
     cluster.ctl_ok("network create app");

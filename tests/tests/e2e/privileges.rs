@@ -72,6 +72,7 @@ fn a_new_cluster_has_dockers_default_privileges() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn only_an_admin_changes_the_profile_and_new_tasks_get_it() {
     let cluster = cluster();
     create(&cluster, "web", "");

@@ -119,6 +119,7 @@ fn a_restored_manager_finds_its_workers_and_no_task_is_restarted() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_manager_recovered_from_a_lost_quorum_runs_alone_and_rejects_the_others() {
     let mut cluster = Cluster::with_managers(4, 3).with_demo();
     for number in 1..=3 {
@@ -174,6 +175,7 @@ fn a_manager_recovered_from_a_lost_quorum_runs_alone_and_rejects_the_others() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_locked_manager_whose_key_is_lost_can_be_forced_to_leave() {
     let mut cluster = Cluster::start(1).with_demo();
     cluster.ctl_ok("service create --name web demo:1");
@@ -189,6 +191,7 @@ fn a_locked_manager_whose_key_is_lost_can_be_forced_to_leave() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_follower_that_is_cut_off_from_the_leader_neither_proposes_nor_allows_recovery() {
     if !require_program("nft") {
         return;

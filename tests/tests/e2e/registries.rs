@@ -85,6 +85,7 @@ fn set_up_docker_login(swarmctl: &mut Command, directory: &Path, host: &str) {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn the_leader_renews_a_login_with_the_helper_that_an_admin_chose() {
     /// A password in ECR's format: `{"expiration":1700000000}` in base64.
     const EXPIRED: &str = "eyJleHBpcmF0aW9uIjoxNzAwMDAwMDAwfQ==";
@@ -122,6 +123,7 @@ touch "$0.ran"
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn services_follow_their_tags() {
     let mut cluster = Cluster::with(Options { nodes: 1, registry: true, ..Options::default() });
     let load = |version: &str| {

@@ -83,6 +83,7 @@ volumes: {data: {name: 'data-{{.Task.Slot}}'}}
 "#;
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn connections_wait_for_an_internal_task_and_the_verdict_waits_for_an_exec() {
     let cluster = Cluster::start(1).with_busybox();
     let up = |version: &str, flags: &str| {
@@ -126,6 +127,7 @@ services:
 ";
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_release_that_moves_a_used_port_to_localhost_is_rolled_back_without_a_route() {
     let cluster = Cluster::start(1).with_busybox();
     let up = |address: &str| {
@@ -143,6 +145,7 @@ fn a_release_that_moves_a_used_port_to_localhost_is_rolled_back_without_a_route(
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_closed_port_beside_an_open_one_is_a_warning_and_a_time_filter_shows_no_access_log() {
     let cluster = Cluster::start(1).with_busybox();
     let release = |debug: &str, warning: &str| {
@@ -167,6 +170,7 @@ fn a_closed_port_beside_an_open_one_is_a_warning_and_a_time_filter_shows_no_acce
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn connections_to_a_published_port_wait_while_its_only_task_is_replaced() {
     let cluster = Cluster::start(2).with_busybox();
     cluster.ctl_ok(&format!("service create --name web -p 8080:80 --stop-signal KILL --update-order stop-first --entrypoint sh busybox:1 -c 'sleep 2; {SERVE} 80'"));

@@ -73,6 +73,7 @@ fn a_crashed_container_keeps_its_files_identity_and_log() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn containers_restart_as_their_policy_says() {
     let shop = Project::start("");
     for check in [
@@ -170,6 +171,7 @@ fn a_sidecar_outlasts_a_crash_loop_of_its_primary(shop: &Project) {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn crashes_until_an_updated_dependency_is_ready_cause_no_rollback() {
     let file = |version: u8| {
         let keys = format!("restart: always, environment: [V={version}]");
@@ -199,6 +201,7 @@ fn a_new_version_that_crashes_is_rolled_back(shop: &Project) {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_daemon_restart_loses_neither_a_pending_restart_nor_an_exit() {
     let keys = "secrets: [key], deploy: {restart_policy: {condition: any, delay: 4s}}";
     let mut shop = Project::start(&compose(&[service("waits", COUNTER, keys), service("runs", COUNTER, "")]));

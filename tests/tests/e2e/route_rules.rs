@@ -33,6 +33,7 @@ secrets:
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn rules_apply_on_every_node_and_change_without_replacing_tasks() {
     let cluster = Cluster::start(2).with_demo();
     let deploy = |users: &str, office: &str, auth_environment: &str| {

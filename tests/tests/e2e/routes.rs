@@ -71,6 +71,7 @@ fn a_route_is_served_by_every_node_until_it_is_removed() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn no_request_fails_during_updates_a_renewal_and_an_upgrade() {
     let mut cluster = Cluster::start(2).with_demo();
     // SIGKILL aborts requests in flight, so only the proxy's draining can protect them.
@@ -109,6 +110,7 @@ fn no_request_fails_during_updates_a_renewal_and_an_upgrade() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_new_leader_lets_requests_finish() {
     let mut cluster = Cluster::with_managers(3, 3).with_demo();
     cluster.ctl_ok(
@@ -154,6 +156,7 @@ fn the_routes_that_up_prints_for_traefik_labels_serve_the_site() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_hung_proxy_is_replaced() {
     let cluster = Cluster::start(1).with_demo();
     cluster.ctl_ok("service create --name web --stop-signal KILL --route shop.test:80 demo:1");
@@ -181,6 +184,7 @@ fn a_hung_proxy_is_replaced() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_hung_proxy_is_replaced_while_no_daemon_runs() {
     let mut cluster = Cluster::start(1).with_demo();
     cluster.ctl_ok("service create --name web --stop-signal KILL --route shop.test:80 demo:1");

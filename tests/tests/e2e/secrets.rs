@@ -90,6 +90,7 @@ fn secret_contents_appear_on_no_disk_of_the_cluster() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_new_version_replaces_tasks_or_only_the_file() {
     let mut cluster = Cluster::with_managers(3, 3).with_busybox();
     with_input(&cluster, 1, "config create conf -", "one");

@@ -17,6 +17,7 @@ fn response_field<'a>(response: &'a str, key: &str) -> &'a str {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_service_is_created_scaled_updated_and_removed() {
     let cluster = cluster();
     cluster.ctl_ok("service create --name web --replicas 3 -p 8080:80 --update-monitor 500ms -e NODE={{.Node.Hostname}} demo:1");

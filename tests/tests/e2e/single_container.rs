@@ -24,6 +24,7 @@ const SERVER: &str =
     "command: [sh, -c, 'mkdir -p /site; echo ok > /site/index.html; exec httpd -f -h /site']";
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn an_unhealthy_container_is_reported_and_keeps_serving() {
     let cluster = Cluster::start(2).with_busybox();
     let web = format!("{SERVER}, healthcheck: {{test: 'test -e /well', interval: 200ms, retries: 2}}");
@@ -47,6 +48,7 @@ fn an_unhealthy_container_is_reported_and_keeps_serving() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn health_checks_reach_peers_and_their_own_service_before_they_are_healthy() {
     let cluster = Cluster::start(2).with_busybox();
     let probing = |name: &str| {

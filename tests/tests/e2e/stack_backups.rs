@@ -136,6 +136,7 @@ fn stacks_and_the_cluster_are_restored_from_scheduled_backups() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_verification_fails_if_the_restored_database_never_listens() {
     let cluster = Cluster::start(1).with_busybox();
     let command = "command: [sh, -c, 'test -e /data/corrupt && sleep 1d; httpd -f -p 5432']\n    stop_signal";
@@ -152,6 +153,7 @@ fn a_verification_fails_if_the_restored_database_never_listens() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_verification_fails_if_the_service_keeps_crashing_after_it_listens() {
     let cluster = Cluster::start(1).with_busybox();
     let script = "httpd; test -e /data/bad && sleep 6 && exit 1; sleep 1d";
@@ -168,6 +170,7 @@ fn a_verification_fails_if_the_service_keeps_crashing_after_it_listens() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_backup_succeeds_without_space_for_the_other_volumes() {
     let cluster = Cluster::start(1).with_busybox();
     let file = "{services: {web: {image: 'busybox:1', init: true, volumes: ['db:/db', 'media:/media']}}, volumes: {db: , media: }}";

@@ -4,6 +4,7 @@ use serde_json::Value;
 use swarm_tests::e2e::Cluster;
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_missing_command_fails_at_the_first_attempt_and_the_history_shows_it() {
     let cluster = Cluster::start(1).with_busybox();
     let file = cluster.path("compose.yml");

@@ -112,6 +112,7 @@ fn anonymous_and_image_volumes_survive_updates_and_scaling() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn volumes_from_shares_the_volumes_of_a_registry_image_along_a_chain() {
     let app = Project::start(Options { nodes: 2, registry: true, ..Options::default() });
     let image = format!("{}/store:1", app.0.registry().host());
@@ -139,6 +140,7 @@ fn volumes_from_shares_the_volumes_of_a_registry_image_along_a_chain() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn nested_project_directories_are_one_tree() {
     let app = Project::start(Options { nodes: 1, ..Options::default() });
     app.write("data/uploads/old", "old\n");

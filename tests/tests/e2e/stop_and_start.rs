@@ -63,6 +63,7 @@ fn services_stop_and_start_in_dependency_order_with_their_data() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn kill_signals_pid_1_and_sigkill_leaves_the_service_stopped() {
     let shop = Project::start(COMPOSE);
     shop.ok("up");
@@ -87,6 +88,7 @@ fn kill_signals_pid_1_and_sigkill_leaves_the_service_stopped() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_plain_timeout_only_extends_the_grace_period() {
     let service = |name: &str, grace: &str| {
         let script =
@@ -127,6 +129,7 @@ volumes: {data: {}}
 ";
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn exited_services_run_again_and_down_follows_compose() {
     let shop = Project::start(WITH_INIT);
     shop.ok("down -v");

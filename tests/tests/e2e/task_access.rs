@@ -323,6 +323,7 @@ fn assert_echoes(child: &mut Child, line: &str) {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_task_is_killed_before_its_grace_period_is_over() {
     let cluster = Cluster::start(1).with_busybox();
     // As PID 1 without a signal handler, `sleep` ignores the stop signal.

@@ -6,6 +6,7 @@ use swarm_test_support::run_bounded;
 use swarm_tests::e2e::{Cluster, busybox_image};
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn files_reach_builds_and_containers() {
     let cluster = Cluster::start(1);
     cluster.load(&busybox_image("localhost/busybox:1"));

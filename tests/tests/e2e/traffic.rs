@@ -39,6 +39,7 @@ fn a_failing_canary_is_rolled_back_and_a_good_one_waits_for_promotion() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_canary_that_fails_right_after_a_deployment_returns_to_that_deployment() {
     let cluster = start("--replicas 1");
     let file = cluster.directory().join("compose.yaml");
@@ -62,6 +63,7 @@ fn a_canary_that_fails_right_after_a_deployment_returns_to_that_deployment() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn concurrent_requests_scale_a_service_up_and_down() {
     let cluster = start("--autoscale min=1,max=3,concurrency=2,scale-down-after=2s");
     let scalings = || {
@@ -122,6 +124,7 @@ fn wait_for_update(cluster: &Cluster, expected: &str) {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn an_ejected_replica_is_reported_and_gets_no_connections_to_its_published_port_or_virtual_ip() {
     let cluster = Cluster::start(1);
     cluster.load(&demo_image("demo:1", "1"));

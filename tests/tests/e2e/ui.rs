@@ -63,6 +63,7 @@ fn an_operator_can_find_and_fix_a_problem_by_keyboard_alone() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn the_ui_follows_a_growing_cluster_and_restricts_readers_and_other_websites() {
     let Some(mut browser) = Browser::start() else { return };
     let cluster = Cluster::start(1);

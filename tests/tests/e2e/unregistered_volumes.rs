@@ -21,6 +21,7 @@ fn wait_for_file(cluster: &Cluster, task: &str, expected: &str) {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn per_slot_volumes_are_listed_backed_up_restored_and_removed() {
     let (mut cluster, nas) = start(2);
     cluster.ctl_ok("node update --availability pause node-1");

@@ -116,6 +116,7 @@ fn an_application_is_deployed_updated_rolled_back_and_removed() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn an_image_builds_on_another_services_image_and_a_pinned_image_runs() {
     let cluster = Cluster::start(1).with_busybox();
     let shop = Application(&cluster);
@@ -151,6 +152,7 @@ fn an_image_builds_on_another_services_image_and_a_pinned_image_runs() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_registry_tag_is_resolved_once_and_again_on_request() {
     let options = Options { nodes: 1, registry: true, ..Default::default() };
     let cluster = Cluster::with(options);
@@ -184,6 +186,7 @@ fn a_registry_tag_is_resolved_once_and_again_on_request() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_directory_that_git_tracks_is_uploaded_read_only() {
     let cluster = Cluster::start(1).with_busybox();
     let shop = Application(&cluster);
@@ -259,6 +262,7 @@ const SHOW_STATE: &str = "stack ls --format '{{.State}}'";
 const SHOW_SCRIPT: &str = "inspect -f '{{.Spec.TaskTemplate.ContainerSpec.Args}}' a";
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_crash_after_up_has_returned_is_rolled_back_and_reported() {
     let shop = Project::start(&compose_running("sleep 1d", ""));
     shop.ok("up --monitor");
@@ -279,6 +283,7 @@ fn a_crash_after_up_has_returned_is_rolled_back_and_reported() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn an_explicit_monitor_period_is_waited_for() {
     let shop = Project::start(&compose_running("sleep 1d", ""));
     shop.ok("stack deploy");

@@ -64,6 +64,7 @@ fn check_move_during_import(cluster: &Cluster, archive: &Path) {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn services_share_a_volume_and_its_data_is_exported_imported_and_deleted() {
     let mut cluster = Cluster::with_managers(3, 3).with_busybox();
     let fill = "cd /data; mkdir inner; echo hello > inner/file; chown 1000:1001 inner/file; chmod 4750 inner/file; \
@@ -201,6 +202,7 @@ fn a_move_survives_agent_restarts_on_both_nodes() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn draining_moves_data_and_leaves_unmovable_tasks_running() {
     let cluster = Cluster::with_managers(3, 3).with_busybox();
     create(&cluster, "db", "data", "echo hello > /data/file");
@@ -319,6 +321,7 @@ fn a_service_does_not_start_empty_while_its_volumes_disk_is_missing() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn mounts_take_the_options_of_compose_files() {
     let cluster = Cluster::with_managers(3, 3).with_busybox();
     create(&cluster, "first", "data", "mkdir /data/app");

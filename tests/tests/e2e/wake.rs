@@ -54,6 +54,7 @@ fn a_burst_wakes_a_service_and_its_database_once() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_wake_accepts_a_replaced_directory_only_if_it_has_files() {
     let cluster = Cluster::start(1).with_busybox();
     let file = "services: {web: {image: 'busybox:1', stop_signal: KILL, command: [sh, -c, 'touch /data/pid; httpd -f'], volumes: ['./data:/data'],

@@ -92,6 +92,7 @@ impl WebService {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn no_request_fails_once_balancers_have_dropped_a_crashed_container_and_an_unreachable_host() {
     let mut web = WebService::start(4, 3, "--restart-condition none");
     // The containers of these nodes keep running and must stay backends.
@@ -114,6 +115,7 @@ fn no_request_fails_once_balancers_have_dropped_a_crashed_container_and_an_unrea
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_crashed_container_restarts_without_a_manager_and_is_kept_afterwards() {
     let mut web = WebService::start(3, 1, "--restart-condition on-failure --restart-delay 100ms");
     // The session is still open when the container exits.
@@ -139,6 +141,7 @@ fn a_crashed_container_restarts_without_a_manager_and_is_kept_afterwards() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn an_agent_that_starts_without_a_manager_restarts_an_exited_container() {
     let mut web = WebService::start(3, 1, "");
     web.cluster.kill(1);
@@ -205,6 +208,7 @@ fn a_rebooted_worker_serves_its_routes_and_stores_keys_only_on_request() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_hung_proxy_is_replaced_by_a_daemon_that_started_without_a_manager() {
     let mut cluster = Cluster::start(2).with_demo();
     cluster.ctl_ok(

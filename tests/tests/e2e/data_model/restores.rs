@@ -30,13 +30,13 @@ volumes:
 
 #[test]
 fn random_restores_bring_back_what_was_announced() {
-    run_seeds(0..2);
+    run_seeds(0..1);
 }
 
 #[test]
 #[ignore = "long; run tools/test --all long"]
 fn more_random_restores_bring_back_what_was_announced() {
-    run_seeds(2..12);
+    run_seeds(1..12);
 }
 
 fn run_seeds(default_seeds: Range<u64>) {

@@ -38,6 +38,7 @@ configs: {motd: {content: hello}}
 "#;
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn docker_compose_runs_a_project() {
     let Some(program) = tool("compose/bin/docker-compose", "DOCKER_COMPOSE") else { return };
     let Some((_cluster, sh)) = start(Options { nodes: 2, ..Options::default() }) else { return };

@@ -55,6 +55,7 @@ fn get(address: SocketAddrV4, host: &str, path: &str) -> Result<String, String> 
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn traefik_and_prometheus_discover_tasks() {
     let Some(traefik) = tool("traefik/bin/traefik", "TRAEFIK") else { return };
     let Some((cluster, sh)) = start(Options { nodes: 2, ..Options::default() }) else { return };

@@ -5,6 +5,7 @@ use swarm_tests::e2e::Options;
 use super::start;
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_container_has_its_files_from_create_to_rm() {
     let Some((cluster, sh)) = start(Options { nodes: 2, ..Options::default() }) else { return };
     let script = "cat /in /data/in; echo run >>/runs; rm -f /etc/group; exit 3";

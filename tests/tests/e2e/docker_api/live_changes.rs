@@ -7,6 +7,7 @@ use super::{IDLE, Shell, start};
 const PROCESS: &str = "docker inspect -f '{{.State.Pid}} {{.RestartCount}}'";
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn docker_changes_a_container_without_a_restart() {
     let Some((cluster, sh)) = start(Options { nodes: 1, ..Options::default() }) else { return };
     sh.ok("docker network create --subnet 10.78.0.0/24 app");

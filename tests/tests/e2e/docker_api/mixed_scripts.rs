@@ -9,6 +9,7 @@ services:
 volumes: {data: }";
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn the_replicas_of_exact_mode_are_containers_for_docker() {
     let Some((_cluster, shell)) = super::start(Options { nodes: 2, ..Options::default() }) else { return };
     shell.write("compose.yaml", PROJECT);
@@ -92,6 +93,7 @@ fn a_container_that_never_started_has_no_die_event() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_port_can_be_published_as_soon_as_its_program_has_ended() {
     let Some((cluster, _)) = super::start(Options { nodes: 1, ..Options::default() }) else { return };
     let listener = cluster.network().run_in_node(1, || std::net::TcpListener::bind("0.0.0.0:8080")).unwrap();
@@ -103,6 +105,7 @@ fn a_port_can_be_published_as_soon_as_its_program_has_ended() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_signal_to_docker_stops_the_project_of_its_plugin_gracefully() {
     let Some((_cluster, shell)) = super::start(Options { nodes: 1, ..Options::default() }) else { return };
     let project = r#"{name: app, services: {web: {image: 'busybox:1', stop_grace_period: 1m,

@@ -23,6 +23,7 @@ configs: {settings: {file: settings}}
 ";
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn docker_manages_swarm_objects_through_a_follower() {
     let Some((cluster, sh)) = start(Options { nodes: 3, managers: 2, registry: true, ..Options::default() })
     else {
@@ -120,6 +121,7 @@ fn check_stack(sh: &Shell) {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_read_modify_write_of_a_service_keeps_options_that_docker_lacks() {
     let Some(python) = tool("docker-py/bin/python", "DOCKER_PY") else { return };
     let Some((cluster, sh)) = start(Options { nodes: 1, ..Options::default() }) else { return };

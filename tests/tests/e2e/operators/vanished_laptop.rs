@@ -62,11 +62,12 @@ const NODE_COMMANDS: [(&str, &str, bool); 4] = [
 
 #[test]
 fn an_interrupted_build_move_or_drain_can_be_repeated_within_a_minute() {
-    interrupt_each(2, &NODE_COMMANDS, &[2, 7], 60);
+    interrupt_each(2, sample(&NODE_COMMANDS, 2), &[2, 7], 60);
 }
 
 /// A stopped process keeps its connections open, as a laptop does whose lid is closed.
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn provisioning_continues_after_its_laptop_was_suspended_in_any_ssh_session() {
     let servers = Servers::start(2).with_launcher();
     let sessions = || {
@@ -98,6 +99,7 @@ fn provisioning_continues_after_its_laptop_was_suspended_in_any_ssh_session() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn provisioning_waits_for_a_daemon_that_an_interrupted_command_is_starting() {
     let servers = Servers::start(1).with_launcher();
     let start = servers.local_path(1, "start");
@@ -115,6 +117,7 @@ fn provisioning_waits_for_a_daemon_that_an_interrupted_command_is_starting() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn provisioning_waits_for_a_join_that_an_interrupted_command_has_started() {
     let servers = Servers::start(2).with_launcher();
     let options = format!("--accept-new-host-keys '{}'", servers.package(1));
@@ -154,15 +157,24 @@ fn a_stalled_upload_of_a_package_releases_the_host() {
 
 #[test]
 fn an_interrupted_command_loses_nothing_and_can_be_repeated() {
-    interrupt_each(1, &COMMANDS, &[2, 5, 9], 0);
+    interrupt_each(1, sample(&COMMANDS, 2), &[2, 5, 9], 0);
 }
 
 #[test]
 fn an_interrupted_data_command_can_be_repeated_within_a_minute() {
-    interrupt_each(1, &DATA_COMMANDS, &[1, 4, 7], 60);
+    interrupt_each(1, sample(&DATA_COMMANDS, 1), &[1, 4, 7], 60);
 }
 
 /// `SWARM_CUT_POINTS=all` tries every point of every command.
+fn is_exhaustive() -> bool {
+    std::env::var_os("SWARM_CUT_POINTS").is_some()
+}
+
+/// The first `count` commands, or all of them in an exhaustive run.
+fn sample<T>(commands: &[T], count: usize) -> &[T] {
+    if is_exhaustive() { commands } else { &commands[..count] }
+}
+
 fn interrupt_each(nodes: u16, commands: &[(&str, &str, bool)], points: &[u32], max_locked_seconds: u64) {
     let cluster = Cluster::start(nodes).with_busybox();
     let laptop = FarLaptop::connect(&cluster);
@@ -170,8 +182,7 @@ fn interrupt_each(nodes: u16, commands: &[(&str, &str, bool)], points: &[u32], m
     busybox_image("other:1").write(laptop.home());
     laptop.ok("mkdir backups; swarmctl up; swarmctl exec shop_db sh -c 'echo kept >/data/row'");
     laptop.set_round_trip(Duration::from_millis(10));
-    let points =
-        if std::env::var_os("SWARM_CUT_POINTS").is_some() { (1..20).collect() } else { points.to_vec() };
+    let points = if is_exhaustive() { (1..20).collect() } else { points.to_vec() };
     let read_row = "exec shop_db cat /data/row";
     for &(preparation, command, keeps_running) in commands {
         for &turns in &points {

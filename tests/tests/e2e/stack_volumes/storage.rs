@@ -94,6 +94,7 @@ fn check_replaced_directories(mut app: Project) {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_read_only_directory_of_any_size_is_delivered_unless_its_volume_has_other_data() {
     let app = Project::start(Options { nodes: 1, ..Options::default() });
     ["site/index", "site/old/page", "site/settings"].iter().for_each(|name| app.write(name, "1"));

@@ -78,6 +78,7 @@ fn each_local_change_of_an_uploaded_path_is_refused_or_reported() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn restart_and_sighup_refresh_mounted_files_but_not_the_compose_file() {
     let app = Project::start(Options { nodes: 1, ..Options::default() });
     app.write(
