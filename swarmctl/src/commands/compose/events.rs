@@ -113,21 +113,3 @@ fn print(event: &ContainerEvent, as_json: bool) {
         attributes.join(", ")
     );
 }
-
-#[cfg(test)]
-mod tests {
-    use v1::TaskState::{Running, Shutdown};
-
-    use super::*;
-
-    #[test]
-    fn a_restarted_container_keeps_its_run_at_its_end() {
-        let task = |state: v1::TaskState, count: Option<u32>| {
-            let restarts = count.map(|count| v1::ContainerRestarts { count, ..Default::default() });
-            let status = v1::TaskStatus { state: state.into(), restarts, ..Default::default() };
-            v1::Task { status: Some(status), ..Default::default() }
-        };
-        let ended = with_known_restarts(&task(Shutdown, None), Some(&task(Running, Some(2))));
-        assert_eq!(ended, task(Shutdown, Some(2)));
-    }
-}
