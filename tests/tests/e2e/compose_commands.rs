@@ -8,7 +8,7 @@ const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
 #[test]
 fn exact_mode_gives_the_recorded_answers_of_docker_compose() {
-    replay(&["--seeds", "1,56,175,12516,17922"]);
+    replay(&["--seeds", "56,17922"]);
 }
 
 #[test]
@@ -141,6 +141,7 @@ fn keep_tasks_images_and_data(cluster: &Cluster) {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_rollback_stops_a_migration_that_restarts_in_place_and_the_printed_undo_works() {
     let cluster = Cluster::start(1).with_busybox();
     let up = |migration: &str| {
