@@ -220,7 +220,7 @@ async fn report_usage(managers: &Managers, channel: Channel) {
     loop {
         let report = reports.borrow_and_update().clone();
         if let Some(report) = report {
-            // Ignore errors: a lost report only leaves a gap in the metrics, and older managers lack this call.
+            // Ignore errors: a lost report only leaves a gap in the metrics.
             let _ = tokio::time::timeout(USAGE_TIMEOUT, client.report(report)).await;
         }
         if reports.changed().await.is_err() {
@@ -234,7 +234,7 @@ async fn report_node_usage(managers: &Managers, channel: Channel) {
     loop {
         let report = reports.borrow_and_update().clone();
         if let Some(report) = report {
-            // Ignore errors: the next report replaces a lost one, and older managers lack this call.
+            // Ignore errors: the next report replaces a lost one.
             let _ = tokio::time::timeout(USAGE_TIMEOUT, client.report_node(report)).await;
         }
         if reports.changed().await.is_err() {

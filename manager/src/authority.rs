@@ -49,7 +49,7 @@ pub struct JoinCandidate {
     pub manager_address: String,
     /// The expired certificate (PEM) of a returning member. It is empty for a new node.
     pub expired_certificate: String,
-    /// The host's IPv4 addresses and routes, in CIDR notation. Older nodes send none.
+    /// The host's IPv4 addresses and routes, in CIDR notation.
     pub host_networks: Vec<String>,
 }
 

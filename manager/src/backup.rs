@@ -160,8 +160,8 @@ pub struct Backup {
 }
 
 impl Backup {
-    pub fn await_nodes(&mut self) -> Result<(), SalvageError> {
-        self.salvaged_state.await_nodes()
+    pub fn await_nodes(&mut self) {
+        self.salvaged_state.await_nodes();
     }
 
     /// Returns the saved gateway pool, and a network of the host that conflicts with it.

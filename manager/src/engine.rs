@@ -260,7 +260,9 @@ impl Engine {
         node: NodeId,
         registration: Registration,
     ) -> Result<AgentSession, ApiError> {
-        let session = self.0.sessions.open(Some(node), self.clone());
+        // An unsupported agent might ignore a part of a request, e.g. the keys of a backup, so it gets none.
+        let is_supported = registration.state_format >= swarm_model::PREVIOUS_FORMAT;
+        let session = self.0.sessions.open(is_supported.then_some(node), self.clone());
         let event = Event::SessionOpened { session: session.id(), node, registration };
         self.send_event(event).await.map(|()| session)
     }

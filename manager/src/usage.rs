@@ -110,12 +110,6 @@ impl UsageStore {
         report.iter().flat_map(|it| &it.services).copied().collect()
     }
 
-    /// Returns the bytes per task of each service in the node's current report.
-    pub fn mean_task_memory(&self, node: NodeId, now: Timestamp) -> BTreeMap<ServiceId, u64> {
-        let services = self.services_on(node, now).into_iter();
-        services.filter_map(|(id, it)| Some((id, it.memory_bytes.checked_div(it.tasks.into())?))).collect()
-    }
-
     pub fn totals(&self, now: Timestamp) -> UsageTotals {
         let reports = &mut self.0.lock().reports;
         reports.retain(|_, report| now.since(report.at) < REPORT_TTL);

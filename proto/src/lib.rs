@@ -21,14 +21,13 @@ pub const UNREACHABLE_TRAILER: &str = "swarm-managers-unreachable";
 /// Marks the error of an init or join whose data path address is not on the host.
 pub const FOREIGN_ADDRESS_TRAILER: &str = "swarm-foreign-address";
 
-/// Marks the response or error of a log search. An older manager ignores the search's filters and does not set it.
+/// Marks the response or error of a log search. Clients of 0.4.0 require it.
 pub const LOG_SEARCH_HEADER: &str = "swarm-log-search";
 
 mod accessors;
 mod capacity;
 pub mod convert;
 mod labels;
-pub mod legacy;
 pub mod node_usage;
 pub mod port_address;
 mod revision_status;

@@ -63,8 +63,8 @@ impl ImageStore {
 async fn request_access(channel: Channel, name: String) -> Result<BTreeMap<String, Bytes>, Status> {
     let response = RegistriesClient::new(channel).get_access(GetRegistryAccessRequest { name }).await;
     response.map(|response| response.into_inner().access).map_err(|status| match status.code() {
-        // Try the next manager: this one is too old, or another one handles the build that needs the image.
-        Code::PermissionDenied | Code::Unimplemented => Status::not_found(status.message()),
+        // Try the next manager, because another one handles the build that needs the image.
+        Code::PermissionDenied => Status::not_found(status.message()),
         _ => status,
     })
 }

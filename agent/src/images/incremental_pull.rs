@@ -222,8 +222,7 @@ async fn list_frames(channel: Channel, digest: Digest) -> Result<Vec<Frame>, Sta
     let request = ListFramesRequest { digest: digest.to_string() };
     let listed =
         ImagesClient::new(channel).list_frames(request).await.map_err(|status| match status.code() {
-            // The manager runs an older version without this call, so treat the layer as not found.
-            Code::PermissionDenied | Code::Unimplemented => Status::not_found(status.message()),
+            Code::PermissionDenied => Status::not_found(status.message()),
             _ => status,
         });
     let frames = listed?.into_inner().frames;
@@ -247,9 +246,8 @@ async fn fetch_frames(
     let mut chunks = ImagesClient::new(channel).get_blob(request).await?.into_inner();
     let mut fetched = Vec::new();
     while let Some(chunk) = chunks.message().await? {
-        // Too much data means that an older manager ignored the ranges and is sending the whole blob.
         if (fetched.len() + chunk.data.len()) as u64 > total {
-            return Err(Status::not_found("the manager does not support partial layer downloads"));
+            return Err(Status::not_found("the manager sent more than the requested parts of the layer"));
         }
         fetched.extend_from_slice(&chunk.data);
     }

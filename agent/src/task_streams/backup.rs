@@ -5,7 +5,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use swarm_backup::{Backup, BackupOperation, Credentials, Destination, Job, PutResult, Retention, Worker};
 use swarm_model::legacy_text::probe::ProbeFailure;
@@ -48,9 +48,7 @@ pub async fn back_up(
     (inbound, outbound): StreamHalves,
 ) -> Result<(), Status> {
     let name = request.name.clone();
-    // Use this node's clock if the request has no time, as with older managers.
-    let local_time = || u64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_micros()).unwrap_or(0);
-    let now = if request.now > 0 { request.now } else { local_time() };
+    let now = request.now;
     let (group, member) = node.backup_groups.join(request.group, now, &node.executor);
     let host_path = source.as_ref().map(|it| PathBuf::from(&it.path));
     let volume = match node.open_volume(&name, source).await {

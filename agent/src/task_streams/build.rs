@@ -349,7 +349,7 @@ impl ManagerClient {
         }
     }
 
-    /// Queries which layers and parts of layers the manager has. Returns `None` on failure, e.g. an older manager.
+    /// Queries which layers and parts of layers the manager has. Returns `None` on failure.
     async fn query_inventory(&mut self, image: &BuiltImage) -> Option<ReceiverInventory> {
         let request = wire::FindMissingLayersRequest {
             stream_id: self.stream_id.clone(),

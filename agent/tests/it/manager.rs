@@ -142,7 +142,7 @@ impl Session {
         };
         let message = message.try_into().unwrap();
         if matches!(message, FromAgent::Message(AgentMessage::Heartbeat { .. })) {
-            self.send(ManagerMessage::Heartbeat { heartbeat_ms: 0, ipv6: true }).await;
+            self.send(ManagerMessage::Heartbeat { heartbeat_ms: 0 }).await;
         }
         message
     }

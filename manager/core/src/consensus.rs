@@ -9,13 +9,14 @@ mod election;
 mod log;
 mod members;
 mod message;
+mod peer_formats;
 mod proposals;
 mod rollback;
 mod snapshot;
 mod stale_rejections;
 mod vote_guard;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -86,6 +87,8 @@ pub(crate) struct Consensus {
     read_count: u64,
     /// The time of the last message from each peer. A peer is removed when its connection breaks.
     last_contact: BTreeMap<u64, Timestamp>,
+    /// The peers whose last response did not state their format.
+    older_peers: BTreeSet<u64>,
     has_unsent_entries: bool,
     /// The commit index last sent to the followers, while commit notifications are deferred. Otherwise `None`.
     announced_commit: Option<u64>,
@@ -115,6 +118,7 @@ impl Consensus {
             proposal_count: 0,
             read_count: 0,
             last_contact: BTreeMap::new(),
+            older_peers: BTreeSet::new(),
             has_unsent_entries: false,
             announced_commit: None,
             received_snapshot: None,
@@ -237,6 +241,7 @@ impl Consensus {
     pub fn step(&mut self, bytes: &[u8], state: Bytes, now: Timestamp) -> Result<(), MessageError> {
         let (mut message, received) = message::decode(bytes, state, self.raw_node.raft.id)?;
         self.record_contact(&message, now);
+        self.record_peer_format(&message);
         if message.msg_type() == MessageType::MsgTimeoutNow && self.is_installing_snapshot() {
             return Ok(());
         }
@@ -365,7 +370,7 @@ impl Consensus {
             self.add_rollback_fields(&mut message);
             let to = message.to;
             if message.msg_type != MessageType::MsgSnapshot as i32 {
-                effects.push(Effect::SendRaft { to, message: encode(&message) });
+                effects.push(raft_effect(message));
                 continue;
             }
             let snapshot = message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref());
@@ -463,6 +468,10 @@ fn without_snapshots(mut messages: Vec<Message>) -> Vec<Message> {
 }
 
 fn send(messages: Vec<Message>, effects: &mut Vec<Effect>) {
-    effects
-        .extend(messages.iter().map(|message| Effect::SendRaft { to: message.to, message: encode(message) }));
+    effects.extend(messages.into_iter().map(raft_effect));
+}
+
+fn raft_effect(mut message: Message) -> Effect {
+    peer_formats::add_own_format(&mut message);
+    Effect::SendRaft { to: message.to, message: encode(&message) }
 }

@@ -7,6 +7,7 @@ mod apply_committed;
 mod bootstrap;
 mod checkpoints;
 mod inspection;
+mod migration;
 mod own_proposals;
 mod pending_proposals;
 mod reads;
@@ -50,6 +51,8 @@ pub struct ManagerCore {
     announced_leadership: Option<Leadership>,
     last_term_and_leader: (u64, Option<u64>),
     raft_status: RaftStatus,
+    /// The last term in which this manager proposed the migration of old data.
+    migration_term: u64,
     /// This and the next three fields are the values that were last sent to the I/O layer.
     sent_removed_nodes: RemovedNodes,
     sent_autolock: Option<Autolock>,
@@ -106,6 +109,7 @@ impl ManagerCore {
             announced_leadership: None,
             last_term_and_leader: (0, None),
             raft_status: RaftStatus::default(),
+            migration_term: 0,
             sent_removed_nodes: RemovedNodes::default(),
             sent_autolock: None,
             sent_operators: Operators::default(),

@@ -22,8 +22,6 @@ use crate::store::{
     checkpoint_time,
 };
 
-const NODE_WAIT_FORMAT: u32 = 16;
-
 /// The cluster state that was read from one manager's log or from a backup.
 #[derive(Debug)]
 pub struct SalvagedState {
@@ -78,8 +76,6 @@ pub enum SalvageError {
     NoCluster,
     #[error("cannot recover the cluster on node {0}: the saved cluster state does not list it as a manager")]
     NotAManager(NodeId),
-    #[error("--wait-for-nodes needs a backup of a cluster whose nodes all ran release 0.4.0 or later")]
-    TooOldToAwaitNodes,
     #[error("the cluster has reached its maximum number of nodes")]
     NoFreeNodeIndex,
     #[error("cannot remove the other managers from the Raft membership")]
@@ -166,9 +162,8 @@ impl SalvagedState {
     }
 
     /// Makes the recovered cluster [wait for its nodes](Cluster::awaits_nodes).
-    pub fn await_nodes(&mut self) -> Result<(), SalvageError> {
-        self.awaits_nodes = self.store.state_format() >= NODE_WAIT_FORMAT;
-        self.awaits_nodes.then_some(()).ok_or(SalvageError::TooOldToAwaitNodes)
+    pub fn await_nodes(&mut self) {
+        self.awaits_nodes = true;
     }
 
     /// Makes `survivor` the only manager. Fails if it exists but is not a manager, or is new and the cluster is full.
@@ -177,6 +172,14 @@ impl SalvagedState {
         survivor: &SoleManager,
         now: Timestamp,
     ) -> Result<SingleManagerState, SalvageError> {
+        // Add elapsed time to the index and term, so that they exceed those of any earlier restore that nodes saw.
+        let age = now.as_micros().saturating_sub(self.store.clock().as_micros());
+        let jump = |from: u64| (from + MIN_RAFT_JUMP + age).max(now.as_micros());
+        let mut index = jump(self.store.applied_index());
+        if let Some(migration) = self.store.pending_migration() {
+            self.store.apply(index, Payload { at: now, by: None, actions: vec![migration] });
+            index += 1;
+        }
         let (id, mut actions) = self.takeover_actions(survivor, now)?;
         // These adoptions may have finished since, and their reversal would then remove live data.
         let outdated = self
@@ -188,10 +191,6 @@ impl SalvagedState {
             expected: it.token(),
             adoption: None,
         }));
-        // Add elapsed time to the index and term, so that they exceed those of any earlier restore that nodes saw.
-        let age = now.as_micros().saturating_sub(self.store.clock().as_micros());
-        let jump = |from: u64| (from + MIN_RAFT_JUMP + age).max(now.as_micros());
-        let index = jump(self.store.applied_index());
         let applied = self.store.apply(index, Payload { at: now, by: None, actions });
         if let Some((_, error)) = applied.errors.into_iter().next() {
             return Err(match error {

@@ -40,7 +40,7 @@ mod wildcards;
 
 pub use action::VolumeAccessKind;
 pub(crate) use action::{Action, NewContent, NewTask, Payload, PayloadError, ServiceUpdate, StackDeployment};
-pub(crate) use apply::{AppliedEntry, ApplyError, StoreChange};
+pub(crate) use apply::{AppliedEntry, ApplyError, StoreChange, cron_parser};
 pub(crate) use audit::{changed_fields, initial_fields, stored_changes};
 pub(crate) use audit_trail::EventsEvicted;
 pub use audit_trail::{EventQuery, QueryStart};

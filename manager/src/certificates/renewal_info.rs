@@ -19,12 +19,10 @@ use super::transport::{get_json, https_client};
 const MAX_RETRY_AFTER: Duration = Duration::from_hours(24);
 /// The interval if the CA sends no `Retry-After` header, or offers no renewal information.
 const DEFAULT_POLL_INTERVAL: Duration = Duration::from_hours(6);
-/// Older state formats cannot store the renewal time.
-const MIN_STATE_FORMAT: u32 = 14;
 
 pub async fn poll(records: &CertificateRecords, record: &HostCertificate) -> WorkResult {
     let cluster = records.cluster().await;
-    let fetched = match record.issued.as_ref().filter(|_| cluster.format >= MIN_STATE_FORMAT) {
+    let fetched = match &record.issued {
         Some(issued) => fetch_window(issued, cluster.issuers.acme.roots.as_deref()).await.map(Some),
         None => Ok(None),
     };

@@ -26,7 +26,7 @@ pub struct Sessions(Arc<SessionTable>);
 #[derive(Default)]
 struct SessionTable {
     last_id: AtomicU64,
-    /// Each session's node and sender. A session that only verifies a machine's identity has no node.
+    /// Each session's node and sender. A session without a node gets only the core's messages.
     open_sessions: Mutex<HashMap<SessionId, (Option<NodeId>, SessionSender)>>,
     leader_since: Mutex<Option<Instant>>,
 }

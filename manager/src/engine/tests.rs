@@ -200,7 +200,6 @@ async fn a_slow_sync_does_not_lose_leadership_or_sessions() {
         statuses: Vec::new(),
         state_format: swarm_model::STATE_FORMAT,
         shutdown_notice: None,
-        reports_unreachable: false,
         machine: None,
     };
     let mut session = managers.engines[0].open_session(NodeId::from_u128(1), registration).await.unwrap();

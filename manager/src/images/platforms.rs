@@ -33,7 +33,7 @@ pub(super) fn imported(name: &Reference, image: &ImageManifest, requested: &Plat
     }
 }
 
-/// This manager's platform comes first, because older clients and state formats know only one.
+/// This manager's platform comes first.
 pub(super) fn describe(name: &Reference, image: &ImportedImage) -> Result<Image, ImageError> {
     let (mut others, own) = (distinct_platforms(&image.platforms), model_platform(&Platform::current()));
     let platform = if others.contains(&own) {

@@ -46,9 +46,9 @@ impl Operations {
             for name in &names {
                 images.check_name(name).await?;
             }
-            let outdated = self.query(&Principal::Manager, ListOutdatedBuilders).await?;
-            nodes.retain(|view| !outdated.contains(&view.node.id.to_string()));
         }
+        let outdated = self.query(&Principal::Manager, ListOutdatedBuilders).await?;
+        nodes.retain(|view| !outdated.contains(&view.node.id.to_string()));
         // A client that names no platform gets that of the image's last version, whatever node has joined since.
         let versions = self.query(&by, ListImages).await?;
         let versions = versions.iter().filter(|it| {

@@ -8,8 +8,7 @@ use std::time::Duration;
 
 use swarm_manager_core::api::{ApiError, DeployStack, GetSecrets, GetService, ListServices, ListVolumes};
 use swarm_model::{
-    Adoption, Mount, MountKind, OperatorRole, PathNodes, Principal, SECOND_WRITER_LABEL, ServiceSpec,
-    VolumeHostPath,
+    Mount, MountKind, OperatorRole, PathNodes, Principal, SECOND_WRITER_LABEL, ServiceSpec, VolumeHostPath,
 };
 use swarm_proto::v1;
 use swarm_proto::v1::docker_request::Action;
@@ -162,9 +161,6 @@ impl Operations {
         mounts: &[HostMount<'_>],
     ) -> Result<Findings, OperationError> {
         let cluster = self.query(&Principal::Manager, GetSecrets).await?;
-        if cluster.format < Adoption::FORMAT {
-            return Ok(Findings::default());
-        }
         let is_allowed = |path: &String| {
             by.actor_lacking_role(OperatorRole::Admin).is_none()
                 || !path.contains("..") && cluster.bind_paths.iter().any(|it| Path::new(path).starts_with(it))

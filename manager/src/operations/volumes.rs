@@ -11,8 +11,7 @@ use swarm_manager_core::api::{
 };
 use swarm_model::{
     Availability, BackupCommand, Constraint, HostSource, ManagerMessage, NodeId, NodeState, OperatorRole,
-    Principal, ServiceSpec, Stack, SystemFields, TaskId, TaskState, TaskStreamCall, Verb, VolumeHold,
-    VolumeScope,
+    Principal, ServiceSpec, Stack, SystemFields, TaskId, TaskState, TaskStreamCall, Verb, VolumeScope,
 };
 use tokio::time::{Instant, sleep};
 
@@ -97,8 +96,6 @@ impl Operations {
         }
         let rules =
             GetDataRules { caller: by.clone(), node: node.id, now: self.engine.clock().now(), replacement };
-        let format = self.query(&Principal::Manager, GetSecrets).await?.format;
-        let hold = hold.filter(|_| format >= VolumeHold::FORMAT);
         let hold_id = hold.as_ref().map(|(AccessHold::New(id) | AccessHold::OfClient(id))| id.clone());
         if is_staged_restore {
             let plan = PlanRestore {

@@ -170,7 +170,7 @@ pub fn split_principal<T>(request: tonic::Request<T>) -> Result<(Principal, T), 
     Ok((principal(&request)?, request.into_inner()))
 }
 
-pub fn is_read_only(extensions: &http::Extensions) -> bool {
+fn is_read_only(extensions: &http::Extensions) -> bool {
     matches!(extensions.get::<Caller>(), Some(Caller::Operator(it)) if it.role == OperatorRole::ReadOnly)
 }
 

@@ -1,17 +1,14 @@
 //! The `Events` gRPC service, which converts the audit trail to its wire format.
 
-mod wording;
-
 use swarm_manager_core::api::{EventQuery, EventView, QueryStart};
-use swarm_model::legacy_text::audit;
 use swarm_model::{
     ChangeDetail, ChangeRecord, DowntimeCause, Event, EventId, EventPayload, MAX_CHANGE_BYTES, NodeRecord,
     ObjectKind, ShutdownNotice, TaskRecord, TaskStep, Timestamp, Verb, shorten,
 };
 use swarm_proto::convert::WireField;
+use swarm_proto::v1;
 use swarm_proto::v1::events_server::Events;
 use swarm_proto::v1::subscribe_events_request::Begin;
-use swarm_proto::{legacy, v1};
 use tonic::{Request, Status};
 
 use super::callers::split_principal;
@@ -77,8 +74,8 @@ fn change_event(event: v1::Event, change: &ChangeRecord) -> v1::Event {
         event.details =
             Some(v1::EventDetails { image_before, image_after, is_setback, brief, ..typed_details(detail) });
     } else {
-        event.difference = wording::display_text(audit::without_repeated_state(&change.difference));
-        event.details = Some(legacy::event_details(&event));
+        event.difference.clone_from(&change.difference);
+        event.details = Some(v1::EventDetails { brief: change.difference.clone(), ..Default::default() });
     }
     event
 }

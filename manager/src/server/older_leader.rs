@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 
 use prost::Message;
 use swarm_manager_core::unsupported_feature;
-use swarm_model::{STATE_FORMAT, Scope, ServiceSpec};
+use swarm_model::{STATE_FORMAT, ServiceSpec};
 use swarm_proto::v1;
 use tonic::Status;
 
@@ -31,42 +31,21 @@ impl OlderLeaderCheck {
             }
             _ => None,
         };
-        let network =
-            (path == "/swarm.v1.Networks/Create").then(|| v1::CreateNetworkRequest::decode(message));
-        let network = network.and_then(Result::ok).unwrap_or_default();
-        let uses_ipv6 = network.ipv6 || !network.ipv6_subnet.is_empty();
-        let has_scope = path == "/swarm.v1.Operators/Invite"
-            && v1::InviteOperatorRequest::decode(message).is_ok_and(|request| request.scope.is_some());
         // An invalid spec is left for the leader to reject.
-        let spec = spec.and_then(|spec| ServiceSpec::try_from(spec).ok());
-        if spec.is_none() && !uses_ipv6 && !network.encrypted && !has_scope {
-            return Ok(());
-        }
+        let Some(spec) = spec.and_then(|spec| ServiceSpec::try_from(spec).ok()) else { return Ok(()) };
         let state = engine.local_state().await.ok();
-        let cluster = state.as_ref().and_then(|state| state.capture.cluster());
-        // An older leader would create an account without limits, so an unknown format is rejected too.
-        if has_scope && cluster.is_none_or(|cluster| cluster.format < Scope::FORMAT) {
-            return Err(upgrade_required("--stack"));
-        }
-        let Some(cluster) = cluster else { return Ok(()) };
+        let Some(cluster) = state.as_ref().and_then(|state| state.capture.cluster()) else { return Ok(()) };
         if cluster.format >= STATE_FORMAT {
             let _ = self.upgrade_finished.set(());
         }
-        if uses_ipv6 && cluster.format < 9 {
-            return Err(upgrade_required("network create --ipv6"));
-        }
-        if network.encrypted && cluster.format < 10 {
-            return Err(upgrade_required("network create --opt encrypted"));
-        }
-        let part = spec.and_then(|spec| unsupported_feature(&spec, cluster.format));
-        part.map_or(Ok(()), |part| Err(upgrade_required(part)))
+        unsupported_feature(&spec, cluster.format).map_or(Ok(()), |part| Err(upgrade_required(part)))
     }
 }
 
 fn upgrade_required(feature: &str) -> Status {
     Status::failed_precondition(format!(
         "cannot use {feature} until all nodes are upgraded; at least one node runs an older swarmd \
-         or was only just upgraded. Nothing was changed; upgrade all nodes (see `swarmctl node ls`), \
+         or was only just upgraded. Nothing was changed; run `swarmctl cluster upgrade`, \
          then retry"
     ))
 }

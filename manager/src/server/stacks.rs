@@ -137,11 +137,9 @@ pub(super) fn parse_deployment(
         keep_removed: request.keep_removed,
         keep_services: request.keep,
         keep_failed: request.keep_failed,
-        // An older client sends no schedules, whatever the Compose files declare.
-        backups: (request.knows_format >= BackupSchedule::DECLARED_FORMAT || !backups.is_empty())
-            .then_some(backups),
+        backups,
         client: ClientIntent {
-            supported_format: Some(request.knows_format).filter(|format| *format != 0),
+            supported_format: request.knows_format,
             is_draft: request.dry_run && request.list_image_volumes,
             unmount_volumes: request.unmount_volumes.into_iter().collect(),
             project: project.unwrap_or_default().try_into().map_err(from_convert_error)?,

@@ -35,15 +35,11 @@ impl v1::usage_server::Usage for Operations {
         };
         let killed = usage.task_memory.iter().flat_map(|it| &it.tasks).filter(|it| it.oom_kills > 0);
         report.oom_kills = killed.filter_map(|it| Some((it.id.parse().ok()?, it.oom_kills))).collect();
-        match usage.task_memory.take() {
-            Some(list) => report.tasks.extend(list.tasks.into_iter().filter_map(|task| {
-                Some((
-                    task.id.parse::<TaskId>().ok()?,
-                    TaskMemory { bytes: task.bytes, has_anonymous_volumes: Some(task.has_anonymous_volumes) },
-                ))
-            })),
-            None => report.service_means = self.usage.mean_task_memory(node, self.engine.clock().now()),
-        }
+        let tasks = usage.task_memory.take().unwrap_or_default().tasks.into_iter();
+        report.tasks.extend(tasks.filter_map(|task| {
+            let memory = TaskMemory { bytes: task.bytes, has_anonymous_volumes: task.has_anonymous_volumes };
+            Some((task.id.parse::<TaskId>().ok()?, memory))
+        }));
         self.engine.report_use(Event::MemoryReported { node, report });
         self.usage.report_host(node, usage, self.engine.clock().now());
         Ok(Response::new(v1::UsageReportResponse {}))

@@ -107,16 +107,11 @@ impl Volumes for Operations {
     }
 
     async fn set_backups(&self, request: Request<v1::SetBackupsRequest>) -> Reply<v1::Volume> {
-        let (by, v1::SetBackupsRequest { name, mut backups, is_recovered }) = split_principal(request)?;
-        if let Some(new) = backups.as_mut().filter(|it| !it.knows_format_14)
-            && let Some(current) = &self.query(&by, GetVolume(name.clone())).await?.volume.backups
-        {
-            let or_current = |new: u32, current: u32| if new > 0 { new } else { current };
-            new.keep_daily = or_current(new.keep_daily, current.keep_daily);
-            new.keep_weekly = or_current(new.keep_weekly, current.keep_weekly);
-            if new.recipients.is_empty() {
-                new.recipients.clone_from(&current.recipients);
-            }
+        let (by, v1::SetBackupsRequest { name, backups, is_recovered }) = split_principal(request)?;
+        if backups.as_ref().is_some_and(|it| !it.knows_format_14) {
+            return Err(Status::failed_precondition(
+                "this client would remove the keys of a backup schedule; upgrade swarmctl",
+            ));
         }
         let mut schedule =
             backups.map(BackupSchedule::try_from).transpose().map_err(from_convert_error)?.map(Box::new);

@@ -10,8 +10,7 @@ use swarm_proto::v1::watch_server::Watch;
 use tokio::sync::Semaphore;
 use tonic::{Request, Status};
 
-use super::callers::{is_read_only, split_principal};
-use super::forward_to_leader::ForwardedMarker;
+use super::callers::split_principal;
 use super::{Reply, ResponseStream, stream_response, views};
 use crate::operations::{Operations, WatchFilter};
 
@@ -35,12 +34,8 @@ impl Watch for WatchCalls {
     type WatchStream = ResponseStream<v1::WatchEvent>;
 
     async fn watch(&self, request: Request<v1::WatchRequest>) -> Reply<Self::WatchStream> {
-        // An older follower drops the fields that it does not know from the messages that it redacts.
-        let may_lose_batches =
-            is_read_only(request.extensions()) && request.extensions().get::<ForwardedMarker>().is_some();
         let (by, v1::WatchRequest { services, tasks, nodes, service_id, stack, mark_batches }) =
             split_principal(request)?;
-        let mark_batches = mark_batches && !may_lose_batches;
         let service = match service_id.as_str() {
             "" => None,
             id => Some(id.parse().map_err(|error| Status::invalid_argument(format!("{error}")))?),

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use swarm_manager_core::api::{ApiError, ListNodes};
-use swarm_model::{LogSearch, LogSubscription, ManagerMessage, NodeId, Principal, TaskId};
+use swarm_model::{LogSearch, LogSubscription, ManagerMessage, NodeId, Principal};
 use swarm_proto::v1;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior};
@@ -52,8 +52,6 @@ pub type SearchResult = Result<v1::LogEntry, SearchError>;
 #[derive(Default)]
 struct SearchedNode {
     hostname: String,
-    /// The tasks that the managers know on this node. An older agent can send only their logs.
-    tasks: Vec<TaskId>,
     /// The ID of the open log request.
     request: Option<u64>,
     /// With an open request, the deadline for the next message. Otherwise, the time of the next request.
@@ -62,7 +60,6 @@ struct SearchedNode {
     resume_micros: Option<u64>,
     /// Whether the subscriber has had a notice about this node since the node last completed a pass.
     is_reported: bool,
-    is_older_version: bool,
     /// The passes that the node has completed since the target stopped writing.
     final_passes: u32,
 }
@@ -116,13 +113,6 @@ impl SearchRelay {
             early_notices,
         };
         relay.update_nodes().await?;
-        if relay.request.search.pattern.is_empty() && relay.request.search.output {
-            for view in relay.live.tasks(&engine, &relay.request.by).await? {
-                if let Some(node) = view.task.node.and_then(|node| relay.nodes.get_mut(&node)) {
-                    node.tasks.push(view.task.id);
-                }
-            }
-        }
         Ok(relay)
     }
 
@@ -158,9 +148,7 @@ impl SearchRelay {
         if self.request.marks_caught_up {
             self.send(v1::LogEntry { caught_up: true, ..Default::default() }).await?;
         }
-        let may_send_more = |node: &SearchedNode| {
-            node.request.is_some() && !node.is_older_version && node.final_passes < FINAL_PASSES
-        };
+        let may_send_more = |node: &SearchedNode| node.request.is_some() && node.final_passes < FINAL_PASSES;
         while self.request.follow
             && (self.state == TargetState::Running || self.nodes.values().any(may_send_more))
         {
@@ -217,7 +205,7 @@ impl SearchRelay {
         let request_id = self.broker.open_route(id, None, self.event_sender.clone());
         let subscription = LogSubscription {
             id: request_id,
-            tasks: node.tasks.clone(),
+            tasks: Vec::new(),
             follow: self.request.follow,
             tail: self.request.tail.filter(|_| node.resume_micros.unwrap_or(0) == 0),
             since_micros: node.resume_micros.max(self.request.since_micros),
@@ -229,7 +217,6 @@ impl SearchRelay {
             return false;
         }
         (node.request, node.deadline) = (Some(request_id), Some(Instant::now() + OPEN_TIMEOUT));
-        node.is_older_version = false;
         self.requests.insert(request_id, id);
         true
     }
@@ -285,30 +272,21 @@ impl SearchRelay {
     }
 
     async fn handle_batch(&mut self, id: NodeId, batch: v1::PublishLogsRequest) -> Result<(), SearchError> {
-        let is_older_version = batch.search.is_none();
         let progress = batch.search.unwrap_or_default();
         if !progress.invalid_pattern.is_empty() {
             return Err(SearchError::InvalidPattern(progress.invalid_pattern));
         }
-        let is_pattern_valid = !is_older_version && progress.error.is_empty();
+        let is_pattern_valid = progress.error.is_empty();
         if progress.has_logs
             || !batch.entries.is_empty()
             || (is_pattern_valid && self.state != TargetState::Removed)
         {
             self.accept().await?;
         }
-        if is_older_version {
-            let text =
-                "runs an older version of swarmd that cannot search logs: logs on that node may be missing";
-            self.report(id, text).await?;
-        }
-        let newest_micros = self.relay_entries(id, batch.entries, is_older_version).await?;
+        let newest_micros = self.relay_entries(id, batch.entries).await?;
         let Some(node) = self.nodes.get_mut(&id) else { return Ok(()) };
-        // An older agent sends no keepalives, and does not mark the end of its stored lines.
-        let is_unmonitored = is_older_version && self.request.follow;
-        node.deadline = (!is_unmonitored).then(|| Instant::now() + IDLE_TIMEOUT);
-        node.is_older_version = is_older_version;
-        if progress.caught_up_at != 0 || node.resume_micros.is_some() || is_unmonitored {
+        node.deadline = Some(Instant::now() + IDLE_TIMEOUT);
+        if progress.caught_up_at != 0 || node.resume_micros.is_some() {
             node.resume_micros = node.resume_micros.max(newest_micros).max(Some(progress.caught_up_at));
         }
         if progress.caught_up_at != 0 {
@@ -328,17 +306,15 @@ impl SearchRelay {
         &self,
         id: NodeId,
         entries: Vec<v1::LogEntry>,
-        is_older_version: bool,
     ) -> Result<Option<u64>, SearchError> {
         let hostname = self.nodes.get(&id).map_or("", |node| &node.hostname);
         let next_micros = entries.iter().map(|entry| entry.at.saturating_add(1)).max();
-        let LogSearch { pattern, until_micros, .. } = &self.request.search;
+        let LogSearch { until_micros, .. } = &self.request.search;
         let is_scoped = self.request.by.scope().is_some();
         for mut entry in entries {
             if !entry.notice.is_empty() {
                 entry.notice = format!("{hostname}: {}", entry.notice);
             } else if until_micros.is_some_and(|until| entry.at > until)
-                || (is_older_version && !pattern.is_empty())
                 || (entry.access && is_scoped && !self.live.has_served(&entry.service_name, entry.at))
             {
                 continue;

@@ -146,8 +146,8 @@ async fn respond(
 #[tokio::test]
 async fn a_search_asks_every_node_and_names_those_that_cannot_search() {
     let cluster = Cluster::new().await;
-    let (mut agent, mut older) = (cluster.agent("node-2").await, cluster.agent("node-3").await);
-    for agent in [&mut agent, &mut older] {
+    let (mut agent, mut other) = (cluster.agent("node-2").await, cluster.agent("node-3").await);
+    for agent in [&mut agent, &mut other] {
         // The manager can send requests to an agent once it has welcomed the agent.
         agent
             .expect(|message| matches!(message, v1::manager_message::Message::Welcome(_)).then_some(()))
@@ -157,8 +157,9 @@ async fn a_search_asks_every_node_and_names_those_that_cannot_search() {
         v1::SubscribeLogsRequest { name: "gone".to_owned(), grep: "x".to_owned(), ..Default::default() };
     let done = v1::LogSearchProgress { caught_up_at: 9, ..Default::default() };
 
+    let failed = v1::LogSearchProgress { error: "disk error".to_owned(), ..Default::default() };
     let found = search(&cluster, v1::SubscribeLogsRequest { mark_caught_up: true, ..request.clone() });
-    assert!(respond(&mut older, Vec::new(), None).await.task_ids.is_empty());
+    assert!(respond(&mut other, Vec::new(), Some(failed)).await.task_ids.is_empty());
     let sent = respond(&mut agent, vec![line("", "x")], Some(done.clone())).await.search.unwrap();
     assert_eq!((sent.service.as_str(), sent.pattern.as_str(), sent.access_log), ("gone", "x", true));
     let response = found.await.unwrap().unwrap();
@@ -168,12 +169,12 @@ async fn a_search_asks_every_node_and_names_those_that_cannot_search() {
         entries.push(entry);
     }
     assert!(entries.iter().any(|it| it.line == "x" && it.node_hostname == "node-2"), "{entries:?}");
-    assert!(entries.iter().any(|it| it.notice.starts_with("node-3 runs an older version")), "{entries:?}");
+    assert!(entries.iter().any(|it| it.notice.starts_with("node-3 cannot search its logs")), "{entries:?}");
     assert!(entries.last().unwrap().caught_up);
 
     let unknown = search(&cluster, request.clone());
     respond(&mut agent, Vec::new(), Some(done)).await;
-    respond(&mut older, Vec::new(), Some(v1::LogSearchProgress::default())).await;
+    respond(&mut other, Vec::new(), Some(v1::LogSearchProgress::default())).await;
     let error = unknown.await.unwrap().unwrap_err();
     assert!(error.code() == Code::NotFound && error.message().contains("node-3 disconnected"), "{error}");
 

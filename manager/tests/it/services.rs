@@ -1,6 +1,6 @@
 //! Tests of the service API, from the operator's request to the agent's status report and the watch stream.
 
-use swarm_model::STATE_FORMAT;
+use swarm_model::{PREVIOUS_FORMAT, STATE_FORMAT};
 use swarm_proto::v1;
 use swarm_proto::v1::watch_event::Event;
 use tonic::Code;
@@ -121,7 +121,6 @@ async fn a_released_client_can_update_a_service_that_mounts_the_docker_socket() 
 /// Regression test: `service scale` from an older swarmctl deleted the service's health check.
 #[tokio::test]
 async fn an_older_client_cannot_drop_fields_that_it_does_not_support() {
-    const HEALTH_CHECK_FORMAT: u32 = 3;
     let cluster = Cluster::new().await;
     let mut services = cluster.services();
     let mut checked = spec("web", "shop/web:1", 1);
@@ -133,15 +132,15 @@ async fn an_older_client_cannot_drop_fields_that_it_does_not_support() {
     let update = |knows_format| {
         let mut changed = before.spec.clone().unwrap();
         changed.labels.insert("changed".to_owned(), "yes".to_owned());
-        if knows_format < HEALTH_CHECK_FORMAT {
+        if knows_format < PREVIOUS_FORMAT {
             changed.task.as_mut().unwrap().container.as_mut().unwrap().health = None;
         }
         update_web(before.meta.unwrap().version, changed, knows_format)
     };
-    let refused = services.update(update(HEALTH_CHECK_FORMAT - 1)).await.unwrap_err();
+    let refused = services.update(update(PREVIOUS_FORMAT - 1)).await.unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition);
-    assert!(refused.message().contains("uses --health-"), "{}", refused.message());
-    services.update(update(STATE_FORMAT)).await.unwrap();
+    assert!(refused.message().contains("upgrade swarmctl"), "{}", refused.message());
+    services.update(update(PREVIOUS_FORMAT)).await.unwrap();
     assert_eq!(cluster.service("web").await.spec.unwrap().task, before.spec.unwrap().task);
 }
 

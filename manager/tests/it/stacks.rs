@@ -25,7 +25,11 @@ fn stack(services: u32) -> v1::StackSpec {
 }
 
 fn deploy(spec: &v1::StackSpec) -> v1::DeployStackRequest {
-    v1::DeployStackRequest { spec: Some(spec.clone()), ..Default::default() }
+    v1::DeployStackRequest {
+        spec: Some(spec.clone()),
+        knows_format: swarm_model::STATE_FORMAT,
+        ..Default::default()
+    }
 }
 
 #[tokio::test]

@@ -158,7 +158,6 @@ impl Agent {
             statuses: Vec::new(),
             state_format: swarm_model::STATE_FORMAT,
             shutdown_notice: None,
-            reports_unreachable: false,
             machine: None,
         };
         outgoing.send((&registration).into()).await.unwrap();

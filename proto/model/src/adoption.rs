@@ -43,8 +43,6 @@ pub struct ReplacedObjects {
 }
 
 impl Adoption {
-    pub const FORMAT: u32 = 16;
-
     /// Changes with the request and the phase, so that only one of two concurrent changes is applied.
     pub fn token(&self) -> u64 {
         self.request.wrapping_add(self.phase as u64)

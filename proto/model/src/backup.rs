@@ -196,9 +196,6 @@ impl BackupSchedule {
     pub const MAX_GROUP: usize = 32;
     pub const MAX_KEEP: u32 = 10_000;
     pub const DEFAULT_KEEP: u32 = 14;
-    /// The first state format with schedules in Compose files, and with a schedule for the cluster state.
-    pub const DECLARED_FORMAT: u32 = 14;
-    pub const IMAGES_FORMAT: u32 = 15;
 
     pub const PAUSED_MESSAGE: &str = "backups are paused to preserve the existing ones, because the volume's data was abandoned. \
          Restore the latest with `swarmctl volume restore`, or resume with `swarmctl volume backup \

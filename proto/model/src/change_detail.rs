@@ -145,6 +145,10 @@ impl fmt::Display for ChangeDetail {
             Self::RootRotationFinished => f.write_str("CA rotation finished"),
             Self::Autolock { is_enabled: true } => f.write_str("autolock enabled with a new unlock key"),
             Self::Autolock { is_enabled: false } => f.write_str("autolock off"),
+            // The migration of old data does not wait for the workers.
+            Self::FormatRaised(to @ ..=crate::PREVIOUS_FORMAT) => {
+                write!(f, "the cluster state was migrated to storage format {to}")
+            }
             Self::FormatRaised(to) => {
                 write!(f, "all nodes are upgraded: the cluster state now uses storage format {to}")
             }

@@ -11,7 +11,7 @@ use crate::{ClusterEncryption, ClusterId, DataPort, MAX_CERTIFICATE_LIFE, SpecEr
 
 /// The newest format of the replicated state that this version reads and writes. Increase it for any action, field or
 /// way of applying an action that an older manager would misread or drop. `manager/core/src/store/format_versions.rs`
-/// lists what each format added.
+/// marks what the newest format adds.
 pub const STATE_FORMAT: u32 = 17;
 
 /// The state format of the previous release, the oldest one that this version runs beside. The leader raises older
@@ -87,7 +87,7 @@ pub struct Cluster {
     /// Where removed services left bind-mount data, oldest first. A recreated service returns to those nodes.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub removed_binds: Vec<crate::RemovedBinds>,
-    /// When an upgrade brought placement by memory. It leaves older services and tasks as they are.
+    /// Only formats 15 and 16 store this time of an upgrade.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory_placement_since: Option<Timestamp>,
     /// By stack name.
@@ -335,14 +335,5 @@ impl Cluster {
 
     pub fn address_block_index(address: Ipv4Addr) -> u32 {
         address.to_bits() >> (32 - Self::NODE_BLOCK_PREFIX)
-    }
-}
-
-impl Cluster {
-    pub const MEMORY_PLACEMENT_FORMAT: u32 = 15;
-
-    pub fn predates_memory_placement(&self, created_at: Timestamp) -> bool {
-        self.format < Self::MEMORY_PLACEMENT_FORMAT
-            || self.memory_placement_since.is_some_and(|since| created_at < since)
     }
 }

@@ -2,8 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::ServiceSpec;
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Dependency {
     pub condition: DependencyCondition,
@@ -22,15 +20,4 @@ pub enum DependencyCondition {
     Completed,
     /// A container of the service has started, even if it is not ready or has exited (Compose's `service_started`).
     Launched,
-}
-
-impl ServiceSpec {
-    /// Replaces [`DependencyCondition::Launched`] with the closest condition that state format 13 has.
-    pub fn downgrade_dependencies(&mut self) {
-        for dependency in
-            self.depends_on.values_mut().filter(|it| it.condition == DependencyCondition::Launched)
-        {
-            dependency.condition = DependencyCondition::Started;
-        }
-    }
 }

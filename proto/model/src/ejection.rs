@@ -41,8 +41,6 @@ impl EjectionReason {
 }
 
 impl Ejection {
-    /// The first state format with the options for bad replicas and releases.
-    pub const FORMAT: u32 = 15;
     pub const DEFAULT_REPLACE_AFTER: Duration = Duration::from_mins(3);
 
     /// Returns how many of a service's replicas may be ejected at once: a minority, or one of two.

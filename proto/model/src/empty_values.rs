@@ -3,11 +3,6 @@
 //! A spec cannot tell an empty list from an absent one, so Docker's `"Entrypoint": []` has its own spelling. An empty
 //! command needs none, because Docker treats it as absent.
 
-use crate::ContainerSpec;
-
-/// The first state format whose nodes support [`without_entrypoint`] and [`unsets_variable`].
-pub const FORMAT: u32 = 15;
-
 /// Returns the entrypoint that removes the image's entrypoint and keeps the image's command. One empty word removes both.
 pub fn without_entrypoint() -> Vec<String> {
     vec![String::new(); 2]
@@ -32,26 +27,6 @@ pub fn effective_command<'a>(
     (entrypoint, if args.is_empty() { default_args } else { args })
 }
 
-/// Removes the values that nodes before [`FORMAT`] reject. Returns them as phrases for a warning.
-pub fn remove(entrypoint: &mut Vec<String>, env: &mut Vec<String>) -> Vec<String> {
-    let mut removed = Vec::new();
-    if *entrypoint == without_entrypoint() {
-        entrypoint.clear();
-        removed.push("the empty entrypoint".to_owned());
-    }
-    let names: Vec<String> = env.extract_if(.., |entry| unsets_variable(entry)).collect();
-    if !names.is_empty() {
-        removed.push(format!("unsetting {}", names.join(", ")));
-    }
-    removed
-}
-
-impl ContainerSpec {
-    pub(crate) fn remove_empty_values(&mut self) -> Vec<String> {
-        remove(&mut self.entrypoint, &mut self.env)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -74,13 +49,5 @@ mod tests {
                 assert_eq!([program, args].concat().join(" "), expected, "{entrypoint:?}");
             }
         }
-    }
-
-    #[test]
-    fn only_the_values_that_earlier_releases_lack_are_removed() {
-        let (mut entrypoint, mut env) = (without_entrypoint(), words(&["A", "B=", "C"]));
-        assert_eq!(remove(&mut entrypoint, &mut env), ["the empty entrypoint", "unsetting A, C"]);
-        assert_eq!((entrypoint, &env), (Vec::new(), &words(&["B="])));
-        assert!(remove(&mut words(&[""]), &mut env).is_empty());
     }
 }

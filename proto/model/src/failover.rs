@@ -18,7 +18,6 @@ pub struct WarmGroup {
 }
 
 impl WarmGroup {
-    pub const FORMAT: u32 = 16;
     /// The limit is low, because each copy pauses the tasks every few seconds.
     pub const MAX_COPIES: u32 = 3;
     pub const MAX_VOLUMES: usize = 64;
@@ -76,8 +75,4 @@ pub struct LostAddress {
     /// The [`crate::Network::number`], or `None` for the gateway network.
     pub network: Option<u16>,
     pub address: Ipv4Addr,
-}
-
-impl LostTask {
-    pub const FORMAT: u32 = 16;
 }

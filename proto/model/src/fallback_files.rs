@@ -37,8 +37,6 @@ impl FallbackFile {
 }
 
 impl FallbackFiles {
-    /// The first state format with fallback files.
-    pub const FORMAT: u32 = 15;
     /// Each file becomes a separate mount.
     pub const MAX_FILES: usize = 200;
     pub const MAX_BYTES: u64 = 2 << 20;

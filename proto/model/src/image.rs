@@ -32,9 +32,6 @@ impl Image {
     /// registry can have this domain.
     pub const UNTAGGED_REPOSITORY: &str = "untagged.invalid/image";
 
-    /// The state format that introduced images with several platforms, and the retention of tags.
-    pub const INDEX_FORMAT: u32 = 16;
-
     pub fn platforms(&self) -> Vec<Platform> {
         let mut all = Vec::from_iter(self.other_platforms.iter().chain([&self.platform]).cloned());
         all.sort();

@@ -6,6 +6,7 @@
 
 mod adoption;
 mod autoscale;
+mod backoff;
 mod backup;
 mod canary;
 mod certificate;
@@ -19,7 +20,6 @@ mod dependency;
 mod device;
 mod docker_api;
 mod downtime;
-mod earlier_releases;
 mod ejection;
 pub mod empty_values;
 mod encryption;
@@ -28,7 +28,6 @@ mod failover;
 mod failure;
 mod fallback_files;
 mod file;
-mod format_13;
 mod generic_resources;
 mod health;
 mod host_access;
@@ -48,7 +47,6 @@ mod network;
 mod node;
 mod node_health;
 mod oidc;
-mod one_off_name;
 mod operator;
 mod option_syntax;
 mod placement;
@@ -92,6 +90,7 @@ pub use adoption::{
     DockerObjects, ReplacedObjects,
 };
 pub use autoscale::Autoscale;
+pub use backoff::backoff;
 pub use backup::{
     BackupCommand, BackupFailure, BackupLocation, BackupSchedule, FirstBackup, check_age_recipients,
 };
@@ -134,7 +133,7 @@ pub use machine::{ClaimVerdict, Machine, MachineId};
 pub use mode::{OverlapPolicy, Schedule, ServiceMode};
 pub use name::{
     NameError, check_file_name, check_service_name, check_volume_dir_name, check_volume_name,
-    is_swarm_file_name, is_swarm_service_name, service_prefixes,
+    service_prefixes,
 };
 pub use network::{
     AddressRelease, Endpoint, EndpointMode, Network, NetworkChange, NetworkService, NetworkSpec,
@@ -146,7 +145,6 @@ pub use node::{
 };
 pub use node_health::{FaultScope, HealthReport, NodeCheck, NodeFault};
 pub use oidc::{CiJob, OidcClaims, OidcMismatch, OidcProvider, OidcRule};
-pub use one_off_name::one_off_alias;
 pub use operator::{
     Actor, Invitation, OperatorAccount, OperatorKind, OperatorRegistration, OperatorRole, ParseRoleError,
     Principal, RemovedOperator, ReusableToken, TokenProof,
@@ -183,7 +181,7 @@ pub use sleep::{SleepPolicy, SleepState};
 pub use spec::{BindFlags, Device, ImageRef, Mount, MountKind, PullSource, SpecError, TaskSpec, Ulimit};
 pub use stack::{Stack, StackRevision, StackState, StackStatus, VolumeSpec};
 pub use stack_history::RevisionOutcome;
-pub use swarm_text::{shell_quote, single_quote, units};
+pub use swarm_text::{shell_quote, units};
 pub use system_fields::{
     BridgeState, DockerContainer, HostPathKind, PulledImage, SECOND_WRITER_LABEL, SECRET_COMMAND_LABEL,
     SystemFields,

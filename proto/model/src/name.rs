@@ -43,16 +43,6 @@ pub fn check_file_name(name: &str) -> Result<(), NameError> {
     check_service_name(name)
 }
 
-/// Whether a name follows Docker Swarm's rule for services, which versions before state format 13 require.
-pub fn is_swarm_service_name(name: &str) -> bool {
-    is_swarm_file_name(name) && name.len() <= 63 && !name.contains('.')
-}
-
-/// Whether a name follows Docker Swarm's rule for secrets and configs, which versions before state format 13 require.
-pub fn is_swarm_file_name(name: &str) -> bool {
-    is_docker_name(name) && name.len() <= 64 && name.ends_with(|c: char| c.is_ascii_alphanumeric())
-}
-
 /// The service names that `SERVICE[.SLOT[.TASK_ID]]` can stand for, longest first.
 pub fn service_prefixes(name: &str) -> impl Iterator<Item = &str> {
     std::iter::successors(Some(name), |name| Some(name.rsplit_once('.')?.0)).take(3)
@@ -101,10 +91,9 @@ mod tests {
     fn secrets_can_have_file_names() {
         for good in ["a", "db.password", "tls-1_key.pem", &"x".repeat(64)] {
             assert_eq!(check_file_name(good), Ok(()), "{good}");
-            assert!(is_swarm_file_name(good), "{good}");
         }
-        for bad in ["", ".a", "a.", "a/b", "a b", &"x".repeat(65)] {
-            assert!(!is_swarm_file_name(bad), "{bad}");
+        for bad in ["", ".a", "a/b", "a b"] {
+            assert!(check_file_name(bad).is_err(), "{bad}");
         }
     }
 
@@ -121,13 +110,9 @@ mod tests {
     }
 
     #[test]
-    fn names_follow_swarms_rule() {
+    fn the_names_of_docker_swarm_are_valid() {
         for good in ["a", "web", "a--b", "a_b-c9", &"x".repeat(63)] {
             assert_eq!(check_service_name(good), Ok(()), "{good}");
-            assert!(is_swarm_service_name(good), "{good}");
-        }
-        for bad in ["", "-a", "a-", "a.b", "a b", "é", &"x".repeat(64)] {
-            assert!(!is_swarm_service_name(bad), "{bad}");
         }
     }
 

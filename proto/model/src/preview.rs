@@ -26,8 +26,6 @@ pub enum RestoredPreview {
 }
 
 impl Preview {
-    /// The first state format that stores previews.
-    pub const FORMAT: u32 = 14;
     /// The minimum lifetime that a preview has left after a recovery of the cluster.
     pub const TTL_AFTER_RECOVERY: Duration = Duration::from_hours(72);
     pub const MAX_TTL: Duration = Duration::from_secs(365 * 24 * 60 * 60);

@@ -49,10 +49,6 @@ pub struct Delivery {
     pub rollback: u64,
 }
 
-impl Delivery {
-    pub const FORMAT: u32 = 16;
-}
-
 impl ProjectRecord {
     pub fn is_empty(&self) -> bool {
         *self == Self::default()

@@ -227,9 +227,6 @@ pub enum SecondTry {
 }
 
 impl SecondTry {
-    /// The first state format in which all agents report their listeners and `exec` commands.
-    pub const FORMAT: u32 = 16;
-
     /// Returns the status message of the second try of `revision`.
     pub fn message(revision: u64) -> String {
         format!("trying revision {revision} again, because the version that its rollback restored fails too")

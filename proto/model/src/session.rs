@@ -38,9 +38,7 @@ pub struct Registration {
     pub state_format: u32,
     /// Set if the node is about to restart, shut down or leave.
     pub shutdown_notice: Option<ShutdownNotice>,
-    /// Whether the agent sends [`AgentMessage::HostsUnreachable`]. Older agents do not.
-    pub reports_unreachable: bool,
-    /// The machine that runs the agent. `None` from agents before state format 14.
+    /// The machine that runs the agent.
     pub machine: Option<crate::Machine>,
 }
 
@@ -103,7 +101,7 @@ pub enum AgentMessage {
 pub struct CertificateReport {
     /// The digest of the issuing root, as it appears in join tokens.
     pub root_digest: String,
-    /// The validity period. Both times are zero from older agents, which do not report it.
+    /// The validity period.
     pub valid_from: Timestamp,
     pub valid_until: Timestamp,
 }
@@ -132,11 +130,9 @@ pub enum ManagerMessage {
     Welcome(Welcome),
     Assignments(AssignmentsDelta),
     Mesh(MeshDelta),
-    /// Sent only to agents that support networks.
     Networks(NetworksDelta),
-    /// Sent only to agents that support secrets and configs.
     Files(FilesDelta),
-    /// Sent only to agents that support routes, and only if routes are in use.
+    /// Sent only if routes are in use.
     Routes(crate::RoutesDelta),
     /// Instructs the agent to open a log stream for this subscription.
     SubscribeLogs(LogSubscription),
@@ -145,8 +141,6 @@ pub enum ManagerMessage {
     /// sets the next interval, which depends on the number of nodes.
     Heartbeat {
         heartbeat_ms: u32,
-        /// Whether all nodes support IPv6 task addresses. Repeated here, as an upgrade can change it mid-session.
-        ipv6: bool,
     },
     /// The root certificates to trust (PEM); the last one issues. Sent at session start and on every change.
     TrustedRoots(Arc<str>),
@@ -159,7 +153,7 @@ pub enum ManagerMessage {
     /// Instructs the agent to open a stream, because an operator requested access to a task on this node.
     OpenTaskStream(TaskStreamCall),
     Volumes(VolumeOrders),
-    /// Requests a reset of the connections to these tasks. Sent only to agents of [`crate::LostTask::FORMAT`].
+    /// Requests a reset of the connections to these tasks.
     LostTasks(Vec<crate::LostTask>),
 }
 
@@ -430,6 +424,6 @@ pub struct LogSubscription {
     pub since_micros: Option<u64>,
     /// Whether to send the output of the latest health checks instead of the container's output.
     pub health_checks: bool,
-    /// Selects the logs instead of `tasks`, which is then only for older agents.
+    /// Selects the logs instead of `tasks`.
     pub search: Option<crate::LogSearch>,
 }

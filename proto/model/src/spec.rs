@@ -144,9 +144,6 @@ pub struct BindFlags {
 }
 
 impl BindFlags {
-    /// The first state format with these flags.
-    pub const FORMAT: u32 = 15;
-
     /// Returns the flags that are set, by the names that `mount` uses.
     pub fn names(self) -> impl Iterator<Item = &'static str> {
         [self.no_exec.then_some("noexec"), self.no_symfollow.then_some("nosymfollow")].into_iter().flatten()

@@ -51,7 +51,7 @@ pub struct StackRevision {
     /// Recorded when the next revision replaces this one. Read it with [`Stack::outcome`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outcome: Option<RevisionOutcome>,
-    /// For each service whose spec an earlier release derived from its Compose file, the state format of that release.
+    /// Only formats 15 and 16 store this: the state format of the release that deployed each service.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub client_formats: BTreeMap<String, u32>,
     #[serde(default, skip_serializing_if = "crate::ProjectRecord::is_empty")]
@@ -133,8 +133,6 @@ impl Stack {
     pub const MAX_REVISIONS: usize = 10;
     /// The first state format that stores the outcomes of revisions, and the deployed versions of secrets and configs.
     pub const HISTORY_FORMAT: u32 = 14;
-    /// The first state format with [`StackRevision::client_formats`].
-    pub const CLIENT_FORMATS_FORMAT: u32 = 15;
 
     /// Returns the current revision, or `None` once the stack is removed.
     pub fn current_revision(&self) -> Option<&Arc<StackRevision>> {

@@ -17,7 +17,6 @@ pub struct Verification {
 }
 
 impl Verification {
-    pub const FORMAT: u32 = 15;
     /// The copy is a preview with this name, so that it expires if its client dies.
     pub const PREVIEW_NAME: &str = COPY_SUFFIX.split_at(1).1;
 

@@ -61,8 +61,6 @@ pub enum HoldEvent {
 }
 
 impl VolumeHold {
-    /// The first state format with holds.
-    pub const FORMAT: u32 = 15;
     pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(3);
     /// A holder that has sent no renewal for this long counts as finished.
     pub const TIMEOUT: Duration = Duration::from_secs(15);

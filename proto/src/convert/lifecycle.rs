@@ -14,7 +14,7 @@ enums! {
     HoldEvent: "hold event" { Renew, Replacing, Replaced, StreamEnded, Finish };
 }
 
-/// Older managers send no lifecycle, and newer ones may send an unknown one.
+/// Newer managers may send an unknown lifecycle.
 pub(super) fn read(number: i32, is_stopped: bool, is_asleep: bool) -> Lifecycle {
     match Lifecycle::from_wire(number, "lifecycle") {
         Ok(lifecycle) => lifecycle,

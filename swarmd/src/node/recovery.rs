@@ -96,7 +96,7 @@ impl Node {
         // A rebuild removes every node of the backup.
         let waits_for_nodes = options.wait_for_nodes && !options.rebuild;
         if waits_for_nodes {
-            backup.await_nodes()?;
+            backup.await_nodes();
         }
         let addresses = address::resolve_addresses(&options.advertise_address, &options.data_address)?;
         if let Some([pool, used]) = backup.pool_conflict(&swarm_network::host_networks()?) {

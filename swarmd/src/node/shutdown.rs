@@ -93,8 +93,7 @@ pub async fn leave(member: LeavingMember, caller: oneshot::Receiver<Infallible>)
     let response = tokio::time::timeout(RESPONSE_TIMEOUT, shutdown.first_response()).await.ok().flatten();
     let Some(ShutdownResponse { data_slots, .. }) = response else {
         return Err(Status::unavailable(
-            "cannot move this node's tasks: the managers are unreachable or run an older version \
-             than this node; to leave anyway: swarmctl cluster leave --force",
+            "cannot move this node's tasks: the managers are unreachable; to leave anyway: swarmctl cluster leave --force",
         ));
     };
     if !data_slots.is_empty() {

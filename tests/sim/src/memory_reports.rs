@@ -1,5 +1,5 @@
 //! Generates the nodes' memory reports. During faults they are noisy, late or lost, and afterwards they are steady.
-//! Some hosts never report, and some report like an agent of 0.2.0.
+//! Some hosts never report.
 
 use std::time::Duration;
 
@@ -17,14 +17,13 @@ pub struct MemoryReports {
     /// The use of the largest task. With 0, no node reports.
     max_task_bytes: u64,
     host_without_reports: usize,
-    host_with_old_agent: usize,
 }
 
 impl MemoryReports {
     pub fn new(seed: u64) -> Self {
         let mut rng = SimRng::new(seed, "memory reports");
         let max_task_bytes = [0, 128, 128, 128, 256, 256, 1_024, 1_024][rng.below(8)] << 20;
-        Self { max_task_bytes, host_without_reports: rng.below(12), host_with_old_agent: rng.below(12), rng }
+        Self { max_task_bytes, host_without_reports: rng.below(12), rng }
     }
 }
 
@@ -56,7 +55,7 @@ impl World {
     }
 
     fn measure_memory(&mut self, host: usize) -> MemoryReport {
-        let MemoryReports { rng, max_task_bytes, host_with_old_agent, .. } = &mut self.memory;
+        let MemoryReports { rng, max_task_bytes, .. } = &mut self.memory;
         let mut vary = |bytes: u64| if self.faults_enabled { rng.in_range(0..bytes) } else { bytes };
         let total_bytes = self.hosts[host].engine.resources.memory_bytes;
         let mut report =
@@ -64,24 +63,15 @@ impl World {
         for assignment in self.hosts[host].runtime.running().map(|it| &it.assignment) {
             let bytes = vary(steady_bytes(*max_task_bytes, assignment.service));
             report.used_bytes += bytes;
-            if host == *host_with_old_agent {
-                report.service_means.insert(assignment.service, bytes);
-            } else {
-                report
-                    .tasks
-                    .insert(assignment.task, TaskMemory { bytes, has_anonymous_volumes: Some(false) });
-            }
+            report.tasks.insert(assignment.task, TaskMemory { bytes, has_anonymous_volumes: false });
         }
         report
     }
 
     /// Whether the leader learns that the node's tasks have no anonymous volumes, without which it moves none.
     pub fn reports_volumes(&self, node: &Node) -> bool {
-        let MemoryReports { max_task_bytes, host_without_reports, host_with_old_agent, .. } = self.memory;
-        max_task_bytes > 0
-            && [host_without_reports, host_with_old_agent]
-                .iter()
-                .all(|host| self.hosts.get(*host).is_none_or(|it| it.node != node.id))
+        let MemoryReports { max_task_bytes, host_without_reports, .. } = self.memory;
+        max_task_bytes > 0 && self.hosts.get(host_without_reports).is_none_or(|it| it.node != node.id)
     }
 
     /// Whether the leader may remember a peak that the reports no longer show: that of a task on a host without

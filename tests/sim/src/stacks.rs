@@ -106,7 +106,7 @@ impl World {
             dry_run: false,
             keep_removed: false,
             keep_services: Vec::new(),
-            backups: None,
+            backups: [].into(),
             client: swarm_manager_core::api::ClientIntent::default(),
             preview: None,
             keep_failed: false,

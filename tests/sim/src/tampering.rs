@@ -93,6 +93,19 @@ impl World {
 
     pub fn tamper_request(&mut self, mut request: Request) -> Request {
         self.mutator.hide_setting(&mut request);
+        match &mut request {
+            Request::Command(AnyCommand::AccessVolume(access))
+                if self.mutator.is_active(Mutation::WakeDuringRestore) =>
+            {
+                access.hold = None
+            }
+            Request::Command(AnyCommand::DeployStack(deploy))
+                if self.mutator.is_active(Mutation::RollBackWithoutBackups) =>
+            {
+                deploy.backups.clear()
+            }
+            _ => {}
+        }
         if self.mutator.is_active(Mutation::IgnoreVersion)
             && let Request::Command(AnyCommand::UpdateService(UpdateService { service, version, .. })) =
                 &mut request
@@ -117,6 +130,22 @@ impl World {
             let version = process.core.applied_state().applied_index() + 1;
             let image = swarm_model::Image { version, ..image.clone() };
             return Some(Ok(AnyResponse::Image(std::sync::Arc::new(image))));
+        }
+        if matches!(request, Request::Command(AnyCommand::HoldVolumes(_)))
+            && self.mutator.is_active(Mutation::WakeDuringRestore)
+        {
+            return Some(Ok(().into()));
+        }
+        if let Request::Command(AnyCommand::DeployStack(deploy)) = request
+            && self.mutator.is_active(Mutation::BlockPreviewName)
+            && deploy.preview.is_some()
+            && deploy
+                .spec
+                .volumes
+                .iter()
+                .any(|it| self.committed.volumes.get(&it.name).is_some_and(|it| it.removed))
+        {
+            return Some(Err(ApiError::FailedPrecondition("the volume is being removed".to_owned())));
         }
         if removes_service(request) && self.mutator.is_active(Mutation::AcknowledgeUndone) {
             return Some(Ok(().into()));

@@ -19,7 +19,9 @@ use std::time::Duration;
 use swarm_manager_core::api::{AnyCommand, AnyResponse, ApiError, Request, SetProxy, StateCapture};
 use swarm_manager_core::background::{Work, WorkId};
 use swarm_manager_core::interface::RequestId;
-use swarm_model::{Actor, OperatorId, OperatorRole, Principal, STATE_FORMAT, ServiceId, Timestamp};
+use swarm_model::{
+    Actor, OperatorId, OperatorRole, PREVIOUS_FORMAT, Principal, STATE_FORMAT, ServiceId, Timestamp,
+};
 
 use self::commands::{COMMANDS, Generate, Source};
 use self::replacements::Replacement;
@@ -32,10 +34,6 @@ use crate::world::{SimEvent, World};
 const TICK: Duration = Duration::from_millis(100);
 /// The mean number of a feature's commands in a run, for each unit of its weight.
 const COMMANDS_PER_WEIGHT: u32 = 2;
-/// The state format of the first release.
-const OLDEST_FORMAT: u32 = 13;
-/// The state format that introduced holds, backups in stack revisions and the prompt removal of previews.
-const FORMAT_WITH_FIXES: u32 = 15;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Feature {
@@ -141,25 +139,14 @@ fn caller(site: Option<&str>) -> Principal {
 }
 
 impl World {
-    /// These bugs are the behaviour of state format 14, so they keep the cluster there.
-    fn has_format_mutation(&self) -> bool {
-        use Mutation::{BlockPreviewName, RollBackWithoutBackups, WakeDuringRestore};
-        matches!(self.mutator.mutation(), Some(BlockPreviewName | RollBackWithoutBackups | WakeDuringRestore))
-    }
-
-    /// Whether the check for `mutation`, which needs [`FORMAT_WITH_FIXES`], applies.
-    fn expects_fix(&self, mutation: Mutation) -> bool {
-        self.committed.format() >= FORMAT_WITH_FIXES || self.mutator.is_active(mutation)
-    }
-
-    /// Sometimes turns the new cluster into one of an earlier release.
+    /// Sometimes turns the new cluster into one of the previous release.
     pub fn choose_state_format(&mut self) {
-        let drawn = OLDEST_FORMAT + self.rngs.get("state format").below(12) as u32;
-        self.set_state_format(drawn.min(STATE_FORMAT));
+        let is_old = self.rngs.get("state format").below(12) < 3;
+        self.set_state_format(if is_old { PREVIOUS_FORMAT } else { STATE_FORMAT });
     }
 
     fn set_state_format(&mut self, format: u32) {
-        self.workload.old_format = if self.has_format_mutation() { 14 } else { format };
+        self.workload.old_format = format;
         if self.workload.old_format < STATE_FORMAT {
             self.downgrade_cluster();
         }
@@ -176,9 +163,6 @@ impl World {
             constraints: None,
             dns_names: None,
         });
-        if self.workload.old_format < 14 {
-            self.workload.fixed_weights.insert(Feature::Scopes, 0);
-        }
         for site in SITES {
             if self.workload.has(Feature::Scopes) && !self.mutator.is_active(Mutation::TakeLongerName) {
                 self.require(settings::site_token(site));
@@ -248,10 +232,7 @@ impl World {
             return self.upgrade_outdated_hosts();
         }
         let host = self.rngs.get("upgrades").below(self.hosts.len() * 4);
-        if host < self.hosts.len()
-            && self.workload.format_of(host) < STATE_FORMAT
-            && !self.has_format_mutation()
-        {
+        if host < self.hosts.len() && self.workload.format_of(host) < STATE_FORMAT {
             self.upgrade_host(host);
         }
         if self.workload.backup.is_none() && self.rngs.get("state backups").per_mille(40) {

@@ -51,7 +51,6 @@ impl AgentCore {
             engine: self.config.engine.clone(),
             statuses: statuses.into_iter().collect(),
             state_format: STATE_FORMAT,
-            reports_unreachable: true,
             // The I/O layer fills in the machine's details before sending.
             machine: None,
             shutdown_notice: self.shutdown.as_ref().map(|shutdown| shutdown.notice),
@@ -185,15 +184,9 @@ impl AgentCore {
             ManagerMessage::SubscribeLogs(_)
             | ManagerMessage::CancelLogs(_)
             | ManagerMessage::OpenTaskStream(_) => {}
-            ManagerMessage::Heartbeat { heartbeat_ms, ipv6 } => {
+            ManagerMessage::Heartbeat { heartbeat_ms } => {
                 if heartbeat_ms != 0 {
                     self.set_heartbeat_interval(heartbeat_ms);
-                }
-                if let Some(addressing) =
-                    self.node.addressing.filter(|addressing| ipv6 && addressing.ipv6.is_none())
-                {
-                    self.set_addressing(NodeAddressing { ipv6: Some(self.ipv6_subnet()), ..addressing });
-                    self.persist_node(effects);
                 }
             }
             ManagerMessage::ShutdownResponse(response) => self.on_shutdown_response(now, response),

@@ -111,8 +111,8 @@ async fn call_share_image(
     let response = tokio::time::timeout(RESPONSE_TIMEOUT, client.share(request)).await;
     let response = response.map_err(|_| Status::deadline_exceeded("timed out waiting for the manager"))?;
     response.map(tonic::Response::into_inner).map_err(|status| match status.code() {
-        // Try the next manager: this one is too old, or does not handle the image build that runs on this node.
-        Code::PermissionDenied | Code::Unimplemented => Status::not_found(status.message()),
+        // Try the next manager, because this one does not handle the image build that runs on this node.
+        Code::PermissionDenied => Status::not_found(status.message()),
         _ => status,
     })
 }

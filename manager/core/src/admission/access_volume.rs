@@ -81,7 +81,6 @@ impl Command for AccessVolume {
         admission.check_has_current_data(known)?;
         if access == VolumeAccessKind::BackUp {
             store.mixed_hold(&volume).map_or(Ok(()), |_| Err(mixed_data_error(&volume)))?;
-            admission.check_node_follows_schedule(known, node)?;
         }
         let overwrites = match access {
             VolumeAccessKind::Export | VolumeAccessKind::BackUp => false,
@@ -138,7 +137,7 @@ impl Admission<'_> {
             Some(AccessHold::OfClient(id)) if !self.store.hold(id).is_some_and(|it| covers(it)) => {
                 Err(ended_hold_error())
             }
-            Some(AccessHold::New(id)) if self.store.state_format() >= VolumeHold::FORMAT => {
+            Some(AccessHold::New(id)) => {
                 let mut held =
                     self.store.restore_runs().filter(|it| it.is_active() && it.hold_id().is_some());
                 if held.any(|run| run.volumes().any(|it| *it == request.volume)) {
@@ -148,7 +147,7 @@ impl Admission<'_> {
                 let operation = if is_restore { VolumeOperation::Restore } else { VolumeOperation::Import };
                 self.create_hold(id.clone(), operation, volumes, Holder::Stream(request.node))
             }
-            Some(_) | None => {
+            Some(AccessHold::OfClient(_)) | None => {
                 let claims = self.claim_mounting_services(&volumes);
                 Ok(AdmittedCommand { actions: Vec::new(), claims, subject: CommandSubject::Nothing })
             }

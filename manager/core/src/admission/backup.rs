@@ -91,9 +91,8 @@ pub struct RecordBackup {
 impl Command for RecordBackup {
     type Response = ();
 
-    fn admit(self, admission: &mut Admission<'_>) -> Result<AdmissionDecision, ApiError> {
-        let Self { volume, mut failure, inconsistency } = self;
-        let mut inconsistency = inconsistency.filter(|_| admission.store.state_format() >= 14);
+    fn admit(self, _: &mut Admission<'_>) -> Result<AdmissionDecision, ApiError> {
+        let Self { volume, mut failure, mut inconsistency } = self;
         for reason in failure.iter_mut().chain(&mut inconsistency) {
             reason.truncate(reason.floor_char_boundary(MAX_REASON_BYTES));
         }
@@ -207,23 +206,6 @@ impl Admission<'_> {
             )));
         }
         self.check_host_path_access(volume.host_path.as_ref())
-    }
-
-    /// An outdated node would ignore the schedule's keys, and delete its daily and weekly backups.
-    pub(super) fn check_node_follows_schedule(
-        &self,
-        volume: &Volume,
-        node: swarm_model::NodeId,
-    ) -> Result<(), ApiError> {
-        let is_new =
-            |it: &BackupSchedule| !it.recipients.is_empty() || it.keep_daily > 0 || it.keep_weekly > 0;
-        if volume.backups.as_ref().is_some_and(is_new) && (self.is_outdated)(node) {
-            return Err(ApiError::FailedPrecondition(format!(
-                "{} runs an older swarmd, which cannot encrypt backups or keep daily and weekly ones; upgrade it",
-                self.hostname(node)
-            )));
-        }
-        Ok(())
     }
 
     fn check_schedule(&self, schedule: &BackupSchedule) -> Result<(), ApiError> {

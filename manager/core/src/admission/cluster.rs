@@ -5,14 +5,13 @@ mod proxy;
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use swarm_model::{
     Autolock, Cluster, ClusterEncryption, ClusterId, DataPort, HostPort, JoinSecrets, MAX_CERTIFICATE_LIFE,
     NodeLossTimeouts, NodeRole, NodeState, PortSpec, PrivilegeProfile, Protocol, RootRotation, STATE_FORMAT,
-    Secret, ServiceSpec, is_normalized_source,
+    Secret, is_normalized_source,
 };
 
 use super::node::{NewNode, new_node};
@@ -26,9 +25,6 @@ pub use proxy::SetProxy;
 /// The allowed range for the time that a node may be unresponsive before its tasks are replaced.
 const NODE_TIMEOUT_RANGE: std::ops::RangeInclusive<Duration> =
     Duration::from_secs(1)..=Duration::from_secs(24 * 60 * 60);
-
-/// The first state format that stores `no_new_privileges`.
-const NO_NEW_PRIVILEGES_FORMAT: u32 = 13;
 
 /// The maximum number of paths that deployers may mount. Each path is limited to the kernel's `PATH_MAX`.
 const MAX_BIND_PATHS: usize = 256;
@@ -391,13 +387,6 @@ impl Command for SetAutolock {
 impl Admission<'_> {
     pub(super) fn require_cluster(&self) -> Result<&Cluster, ApiError> {
         self.store.cluster().map(|cluster| &**cluster).ok_or_else(lookup::no_cluster_error)
-    }
-
-    /// Clears `no_new_privileges` while older nodes exist: they cannot store it, but always apply it anyway.
-    pub(super) fn drop_implied_privilege_option(&self, spec: &mut Arc<ServiceSpec>) {
-        if spec.task.container.no_new_privileges && self.store.state_format() < NO_NEW_PRIVILEGES_FORMAT {
-            Arc::make_mut(spec).task.container.no_new_privileges = false;
-        }
     }
 
     pub(super) fn propose_cluster_change(&self, action: Action) -> Result<AdmissionDecision, ApiError> {

@@ -6,15 +6,13 @@ use swarm_model::{DockerApiAccess, ServiceSpec};
 
 use super::Admission;
 
-const DOCKER_API_FORMAT: u32 = 13;
-
 impl Admission<'_> {
     /// Sets the default if the spec mounts the socket, and clears the field if it does not. A service that an earlier
     /// release stored keeps the node's own socket.
     pub(super) fn choose_docker_api(&self, spec: &mut Arc<ServiceSpec>) {
         let current = self.store.service_by_name(&spec.name).map(|service| &service.spec.task.container);
-        let keeps_host_socket = self.store.state_format() < DOCKER_API_FORMAT
-            || current.is_some_and(|current| current.mounts_docker_socket() && current.docker_api.is_none());
+        let keeps_host_socket =
+            current.is_some_and(|current| current.mounts_docker_socket() && current.docker_api.is_none());
         let default = (!keeps_host_socket).then_some(DockerApiAccess::Restricted);
         let container = &spec.task.container;
         let access = container.docker_api.or(default).filter(|_| container.mounts_docker_socket());

@@ -24,8 +24,6 @@ impl Command for PutImage {
     fn admit(self, admission: &mut Admission<'_>) -> Result<AdmissionDecision, ApiError> {
         let Self(mut image) = self;
         admission.require_cluster()?;
-        image.other_platforms.retain(|_| admission.store.state_format() >= Image::INDEX_FORMAT);
-        image.stack.take_if(|_| admission.store.state_format() < 14);
         image
             .stack
             .as_deref()

@@ -44,13 +44,7 @@ impl MoveVolume {
         let is_outdated = reports.newer_slot_copies(store).contains_key(name)
             || service.data.get(&slot).is_some_and(|it| reports.has_lost_successor(name, *it, store));
         let from = match service.data_node(slot) {
-            Some(from)
-                if self.adopt_copy
-                    && (is_outdated || store.node(from).is_none())
-                    && store.state_format() >= 13 =>
-            {
-                from
-            }
+            Some(from) if self.adopt_copy && (is_outdated || store.node(from).is_none()) => from,
             Some(from) if from == to.id => return Ok(AdmissionDecision::AlreadyDone(subject)),
             _ => {
                 return Err(ApiError::FailedPrecondition(format!(
@@ -188,11 +182,6 @@ impl Admission<'_> {
                 "cannot switch to the copy of volume {names} on {here} (--adopt): that node has no copy \
                  of {name}, or has not reported one yet; see: swarmctl volume inspect {name}"
             )
-        } else if self.store.state_format() < 11 {
-            format!(
-                "cannot switch to the copy of volume {names} on {here} (--adopt) until all nodes \
-                 are upgraded"
-            )
         } else if !is_requested {
             format!(
                 "cannot move volume {names}: its data was not found on {there}. If a disk is \
@@ -219,7 +208,7 @@ impl Admission<'_> {
         subject: CommandSubject,
     ) -> Result<AdmissionDecision, ApiError> {
         let volumes = self.store.with_linked_volumes(vec![name.to_owned()]);
-        if self.store.state_format() < 13 || !volumes.iter().all(|name| self.has_copy_on(name, to.id)) {
+        if !volumes.iter().all(|name| self.has_copy_on(name, to.id)) {
             self.check_adoption(&volumes, owner, to, true)?;
         }
         let mut actions = self.stop_writers(owner, &volumes);

@@ -9,8 +9,6 @@ use super::{PendingClaims, proxy_ports};
 use crate::store::Store;
 use crate::views::ApiError;
 
-const PER_TASK_PORTS_FORMAT: u32 = 14;
-
 struct PortAllocator<'a> {
     store: &'a Store,
     claims: &'a PendingClaims,
@@ -32,11 +30,6 @@ pub(super) fn assign_ports(
 ) -> Result<Vec<PortSpec>, ApiError> {
     if requested.is_empty() {
         return Ok(Vec::new());
-    }
-    if store.state_format() < PER_TASK_PORTS_FORMAT && requested.iter().any(PortSpec::is_chosen_per_task) {
-        return Err(ApiError::FailedPrecondition(
-            "a port with mode=host needs a published port until swarmd is upgraded on all nodes".to_owned(),
-        ));
     }
     let mut host_mode_ports = BTreeMap::new();
     for other in store.services().filter(|other| updated_service.is_none_or(|own| own.id != other.id)) {

@@ -91,8 +91,7 @@ impl FinishRestore {
         self.check_plan(admission, &plan, volume.owner.epoch)?;
         let all = &self.restored_volumes | &self.empty_volumes;
         let mut actions = admission.stop_writers(plan.from, &all);
-        let emptied = self.empty_volumes.iter().filter(|_| store.state_format() >= RestoreRun::FORMAT);
-        actions.extend(emptied.map(|it| Action::RecordEmptyStart { volume: it.clone() }));
+        actions.extend(self.empty_volumes.iter().map(|it| Action::RecordEmptyStart { volume: it.clone() }));
         actions.extend(self.empty_volumes.into_iter().map(|volume| Action::RecordCopy { volume, node }));
         actions.push(Action::AdoptVolumes { volumes: all.iter().cloned().collect(), node });
         let record_access = |volume| Action::AccessVolume { volume, node, access: VolumeAccessKind::Restore };

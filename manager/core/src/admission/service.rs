@@ -60,7 +60,6 @@ impl Command for CreateService {
         autoscale::clamp_replicas(&mut spec, None)?;
         check_schedule(&spec, admission.now)?;
         admission.pin_file_versions(&mut spec)?;
-        admission.drop_implied_privilege_option(&mut spec);
         admission.choose_docker_api(&mut spec);
         admission.narrow_platforms(&mut spec, None);
         admission.check_host_access(&spec, None)?;
@@ -127,7 +126,6 @@ impl Command for UpdateService {
         let service = lookup::service(admission.store, &service)?;
         check_version(service, version)?;
         admission.pin_file_versions(&mut spec)?;
-        admission.drop_implied_privilege_option(&mut spec);
         admission.check_rename(&service.spec, &spec)?;
         check_schedule(&spec, admission.now)?;
         if discriminant(&spec.mode) != discriminant(&service.spec.mode) {

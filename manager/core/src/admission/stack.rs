@@ -59,8 +59,8 @@ pub struct DeployStack {
     pub keep_services: Vec<String>,
     /// Disables the automatic rollback of the stack. A failed service then follows only its own update policy.
     pub keep_failed: bool,
-    /// The backup schedules of the spec's volumes, by volume name. `None` leaves all schedules unchanged.
-    pub backups: Option<BTreeMap<String, BackupSchedule>>,
+    /// The backup schedules of the spec's volumes, by volume name.
+    pub backups: BTreeMap<String, BackupSchedule>,
     pub client: ClientIntent,
     pub preview: Option<PreviewRequest>,
 }
@@ -68,8 +68,8 @@ pub struct DeployStack {
 /// The options that the deploying client supports, and the changes to data that its user accepts.
 #[derive(Debug, Clone)]
 pub struct ClientIntent {
-    /// The newest state format whose service options the client supports. `None` if the client sends no format.
-    pub supported_format: Option<u32>,
+    /// The newest state format whose service options the client supports.
+    pub supported_format: u32,
     /// The request is a dry run that may still lack the volumes for the `VOLUME` paths of images.
     pub is_draft: bool,
     /// The deployment may unmount these volumes even though they hold data.
@@ -81,9 +81,8 @@ pub struct ClientIntent {
 
 impl Default for ClientIntent {
     fn default() -> Self {
-        let supported_format = Some(swarm_model::STATE_FORMAT);
         Self {
-            supported_format,
+            supported_format: swarm_model::STATE_FORMAT,
             is_draft: false,
             unmount_volumes: BTreeSet::new(),
             project: ProjectRecord::default(),
@@ -102,7 +101,7 @@ impl Command for DeployStack {
         admission.check_no_adoption(&self.spec.name, self.client.tasks.replaces_docker)?;
         admission.check_no_mixed_data(&self.spec.services)?;
         let preview = preview::admit(admission, &mut self)?;
-        let client_format = older_client::check(admission.store, &self)?;
+        older_client::check(admission.store, &self)?;
         let kept_mounts = data_rule::deployment::protect_data(admission, &mut self)?;
         let Self { spec, dry_run, keep_removed, keep_services, keep_failed, backups, client, .. } = self;
         if admission.store.stack(&spec.name).is_none() && admission.store.stacks().len() >= MAX_STACKS {
@@ -110,9 +109,7 @@ impl Command for DeployStack {
             return Err(ApiError::TooLarge { subject: "the number of stacks", size: limit + 1, limit });
         }
         let StackSpec { name, mut services, networks, volumes, files } = spec;
-        let format = admission.store.state_format();
         let mut trial = DeploymentBuilder::new(admission, name);
-        trial.warnings.extend(services.iter_mut().flat_map(|spec| spec.adapt_to_format(format)));
         trial.set_intent(*client.tasks, dry_run, &mut services)?;
         trial.remove_services(&services, |name| {
             keep_removed || keep_services.iter().any(|kept| kept == name)
@@ -125,7 +122,7 @@ impl Command for DeployStack {
         trial.protect_volumes(&mut volumes, &mut services)?;
         let volumes = kept_volumes.into_iter().chain(volumes).collect();
         let files = trial.deploy_files(files, &services)?;
-        backups.map_or(Ok(()), |declared| trial.deploy_backups(&volume_names, declared))?;
+        trial.deploy_backups(&volume_names, backups)?;
         trial.start_exited(&services)?;
         trial.force_updates(&mut services);
         trial.fit_platforms(&mut services, &client.project);
@@ -138,23 +135,13 @@ impl Command for DeployStack {
             }
         }
         let files = trial.with_kept_files(files);
-        let client_formats = trial.client_formats(&services, client_format);
         let mut project = trial.with_kept_paths(client.project, keep_removed);
         trial.keep_data_nodes(&mut project, &services);
         project.deliveries = trial.record_uploads(project.deliveries);
-        trial.check_knows_rollbacks(&volume_names, client.supported_format);
         let shared =
             data_rule::project_paths::shared_directory_warnings(&trial.store, &trial.stack, &project);
         trial.warnings.extend(shared.into_iter().filter(|_| trial.admission.caller.scope().is_none()));
-        let revision = StackRevision {
-            services,
-            networks,
-            volumes,
-            files,
-            client_formats,
-            project,
-            ..trial.new_revision()
-        };
+        let revision = StackRevision { services, networks, volumes, files, project, ..trial.new_revision() };
         trial.finish(FinishOptions {
             dry_run,
             keep_failed,
@@ -249,11 +236,7 @@ impl DeploymentBuilder<'_, '_> {
             let newer = std::mem::replace(&mut project.path_nodes, current.project.path_nodes.clone());
             project.path_nodes.extend(newer);
         }
-        let is_stored = self.store.state_format() >= swarm_model::Adoption::FORMAT;
-        project.home_node.take_if(|_| !is_stored);
-        project
-            .path_nodes
-            .retain(|name, it| is_stored && services.contains_key(name) && !it.nodes.is_empty());
+        project.path_nodes.retain(|name, it| services.contains_key(name) && !it.nodes.is_empty());
     }
 
     fn remove_volumes(&mut self, undo: &UndoOptions) -> Result<(), ApiError> {

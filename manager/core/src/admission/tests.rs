@@ -406,11 +406,11 @@ fn a_docker_socket_mount_is_restricted_unless_an_earlier_release_stored_it() {
         web
     };
     let access = |service: Arc<Service>| service.spec.task.container.docker_api;
-    let (mut fixture, socket) =
-        (Fixture { store: Store::default(), ..Fixture::new() }, "/var/run/docker.sock");
-    fixture.apply(vec![Action::CreateCluster(Box::new(swarm_model::Cluster { format: 12, ..cluster() }))]);
-    assert_eq!(access(fixture.create(web(socket, None))), None);
-    fixture.apply(vec![Action::RaiseFormat { to: 13 }]);
+    let (mut fixture, socket) = (Fixture::new(), "/var/run/docker.sock");
+    let mut stored = Service::clone(&Fixture::new().create(web(socket, None)));
+    stored.spec = Arc::new(web(socket, None));
+    stored.revisions = [(stored.revision, stored.spec.clone())].into();
+    fixture.apply(vec![Action::CreateService(Box::new(stored))]);
     assert_eq!(access(fixture.update(web(socket, None))), None);
     assert_eq!(access(fixture.update(web(socket, Some(Admin)))), Some(Admin));
     assert_eq!(access(fixture.update(web("/srv", Some(Admin)))), None);

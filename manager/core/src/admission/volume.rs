@@ -177,13 +177,6 @@ impl Admission<'_> {
         if nodes.is_empty() {
             return Err(not_found);
         }
-        if self.store.state_format() < 13 {
-            let text = format!(
-                "volume {name} is unregistered (it exists on a node, but not in the cluster state), \
-                 so this command works only after all nodes are upgraded"
-            );
-            return Err(ApiError::FailedPrecondition(text));
-        }
         Ok(Some(nodes))
     }
 
@@ -263,7 +256,7 @@ impl Admission<'_> {
     /// Returns actions that register a new service's volumes whose data already exists on some node.
     pub(super) fn adopt_existing_volumes(&self, spec: &ServiceSpec) -> Result<Vec<Action>, ApiError> {
         let mut actions = Vec::new();
-        for (name, scope) in self.new_volumes(spec).into_iter().filter(|_| self.store.supports_volumes()) {
+        for (name, scope) in self.new_volumes(spec) {
             actions.extend(
                 self.discover_volume(&name, scope)?.map(|volume| Action::CreateVolume(Box::new(volume))),
             );

@@ -4,7 +4,7 @@
 //! breaks the first assumption. A leader that is restored with its memory breaks the second, because it writes new entries at
 //! positions that it has used before.
 //!
-//! The leader therefore adds these fields, which raft-rs and older releases ignore:
+//! The leader therefore adds these fields, which raft-rs ignores:
 //!
 //! | Message | Field | Value |
 //! | --- | --- | --- |

@@ -13,8 +13,6 @@ use super::versioned_table::{Recipient, VersionedTable};
 use crate::interface::{Effect, SessionId};
 use crate::store::Store;
 
-/// The first state format with secrets and configs. An older agent would disconnect if it received them.
-const MIN_STATE_FORMAT: u32 = 3;
 /// The content size per message, which the last file may exceed by the size of one config.
 const MESSAGE_CONTENT_BYTES: usize = 4 << 20;
 
@@ -54,11 +52,9 @@ impl FileDispatcher {
         Self { epoch, nodes: BTreeMap::new(), dirty_nodes: BTreeSet::new() }
     }
 
-    /// Starts an empty table for a new session, if the agent's state `format` supports files.
-    pub fn open(&mut self, node: NodeId, session: SessionId, format: u32, store: &Store) {
-        if format >= MIN_STATE_FORMAT {
-            self.reset_table(node, session, 0, store);
-        }
+    /// Starts an empty table for a new session.
+    pub fn open(&mut self, node: NodeId, session: SessionId, store: &Store) {
+        self.reset_table(node, session, 0, store);
     }
 
     pub fn resend_all(&mut self, node: NodeId, store: &Store) {

@@ -57,10 +57,7 @@ impl LostTasks {
             })
         };
         let mut send = |node: NodeId, tasks: Vec<LostTask>| {
-            let session = observed
-                .fleet
-                .session(node)
-                .filter(|_| !tasks.is_empty() && observed.supported_format(node) >= Some(LostTask::FORMAT));
+            let session = observed.fleet.supported_session(node).filter(|_| !tasks.is_empty());
             effects.extend(
                 session.map(|session| Effect::Session { session, message: ManagerMessage::LostTasks(tasks) }),
             );

@@ -27,8 +27,6 @@ pub(super) const MAX_SEND_INTERVAL: Duration = Duration::from_millis(250);
 /// every join would be sent to all nodes.
 const NODE_INTERVAL_FACTOR: u32 = 10;
 const MAX_NODE_INTERVAL: Duration = Duration::from_secs(2);
-/// Agents with an older state format ignore the host addresses of a port.
-const HOST_IPS_FORMAT: u32 = 13;
 
 #[derive(Debug, Default)]
 struct PublishedPort {
@@ -77,8 +75,6 @@ pub(crate) struct Mesh {
     avoided_ports: BTreeMap<Ipv4Addr, BTreeSet<u16>>,
     /// The ports whose new connections wait for a replacement task.
     held_ports: BTreeSet<HostPort>,
-    /// The sessions of older agents, which ignore a port's `host_ips` and would open it on all addresses.
-    legacy_sessions: BTreeMap<NodeId, SessionId>,
     /// Whether sending has started. Until the running tasks are known, agents keep the previous leader's table.
     is_sending: bool,
     next_send_at: Timestamp,
@@ -101,7 +97,6 @@ impl Mesh {
             starting_backends: BTreeSet::new(),
             avoided_ports: BTreeMap::new(),
             held_ports: BTreeSet::new(),
-            legacy_sessions: BTreeMap::new(),
             is_sending: false,
             next_send_at: Timestamp::ZERO,
             next_node_send_at: Timestamp::ZERO,
@@ -372,15 +367,6 @@ impl Mesh {
         self.table.sync_progress(node)
     }
 
-    /// Records the state format of a session's agent. An older agent can register after the cluster was upgraded.
-    pub fn set_agent_format(&mut self, node: NodeId, session: SessionId, format: u32) {
-        if format < HOST_IPS_FORMAT {
-            self.legacy_sessions.insert(node, session);
-        } else {
-            self.legacy_sessions.remove(&node);
-        }
-    }
-
     pub fn connect(&mut self, node: NodeId, session: SessionId) {
         self.table.connect(node, session);
     }
@@ -427,14 +413,11 @@ impl Mesh {
         }
         let mut last: Option<(Option<u64>, MeshDelta)> = None;
         for Recipient { session, base_version } in self.table.take_recipients() {
-            let mut delta = match &last {
+            let delta = match &last {
                 Some((known, delta)) if *known == base_version => delta.clone(),
                 _ => self.build_delta(base_version),
             };
             last = Some((base_version, delta.clone()));
-            if !delta.host_ips.is_empty() && self.legacy_sessions.values().any(|old| *old == session) {
-                remove_restricted_ports(&mut delta);
-            }
             effects.push(Effect::Session { session, message: ManagerMessage::Mesh(delta) });
         }
     }
@@ -518,14 +501,6 @@ impl Mesh {
                 }
             }
         }
-    }
-}
-
-/// Replaces each port that is limited to certain host addresses with a removal, for agents that ignore the limit.
-fn remove_restricted_ports(delta: &mut MeshDelta) {
-    for port in std::mem::take(&mut delta.host_ips).into_keys() {
-        delta.ports.insert(port, None);
-        delta.policies.remove(&port);
     }
 }
 

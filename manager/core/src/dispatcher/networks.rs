@@ -19,9 +19,6 @@ use super::released_addresses::ReleasedAddresses;
 use crate::interface::{Effect, SessionId};
 use crate::store::{Action, Store};
 
-/// The first state format with overlay networks. An older agent would disconnect if it received their tables.
-pub(crate) const MIN_STATE_FORMAT: u32 = 8;
-
 #[derive(Debug)]
 pub(crate) struct NetworkDispatcher {
     epoch: u64,

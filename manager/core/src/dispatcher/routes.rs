@@ -21,8 +21,6 @@ use super::versioned_table::{Recipient, VersionedTable};
 use crate::interface::{Effect, SessionId};
 use crate::store::{Store, host_mode_port};
 
-/// Agents with an older state format cannot read the table.
-pub(crate) const MIN_STATE_FORMAT: u32 = 13;
 /// The minimum interval between two versions of the route table grows by this much for each connected agent.
 const INTERVAL_PER_AGENT: Duration = Duration::from_micros(200);
 

@@ -253,7 +253,6 @@ mod files {
 
     use swarm_model::{
         DesiredState, FileContent, FileId, FileKey, FileKind, FileObject, FileTarget, FileUse, FilesDelta,
-        STATE_FORMAT,
     };
 
     use super::*;
@@ -329,8 +328,8 @@ mod files {
     fn large_files_are_sent_in_parts_one_at_a_time() {
         let store = store();
         let mut files = FileDispatcher::new(7);
-        files.open(node(1), SessionId(1), STATE_FORMAT, &store);
-        files.open(node(2), SessionId(2), STATE_FORMAT, &store);
+        files.open(node(1), SessionId(1), &store);
+        files.open(node(2), SessionId(2), &store);
         let first = flush(&mut files, &store);
         assert_eq!(first.len(), 1, "node 2 needs nothing, and hears nothing");
         assert_eq!((first[0].base, first[0].files.len()), (None, 5));
@@ -349,13 +348,5 @@ mod files {
         let gone = flush(&mut files, &store);
         assert_eq!(gone[0].files.len(), 7);
         assert!(gone[0].files.values().all(Option::is_none));
-    }
-
-    #[test]
-    fn older_agents_receive_no_files() {
-        let store = store();
-        let mut files = FileDispatcher::new(7);
-        files.open(node(1), SessionId(1), 2, &store);
-        assert!(flush(&mut files, &store).is_empty());
     }
 }

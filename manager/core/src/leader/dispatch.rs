@@ -19,8 +19,8 @@ use swarm_model::{
 use super::Context;
 use super::timers::{Timer, Timers};
 use crate::dispatcher::{
-    Assignments, ConnectionHolds, DrainGates, FileDispatcher, LostTasks, Mesh, NETWORKS_FORMAT,
-    NetworkDispatcher, ROUTES_FORMAT, RouteTasks, Routes, TaskFiles,
+    Assignments, ConnectionHolds, DrainGates, FileDispatcher, LostTasks, Mesh, NetworkDispatcher, RouteTasks,
+    Routes, TaskFiles,
 };
 use crate::interface::{Effect, SessionId};
 use crate::observed::fleet::Liveness;
@@ -82,8 +82,14 @@ impl Dispatcher {
         dispatcher
     }
 
-    /// Sends a new session the trusted roots and subscribes it to all tables. `format` is its agent's state format.
-    pub fn open_session(&mut self, node: NodeId, session: SessionId, format: u32, cx: &mut Context<'_>) {
+    /// Sends a new session the trusted roots, and subscribes it to all tables if its agent is supported.
+    pub fn open_session(
+        &mut self,
+        node: NodeId,
+        session: SessionId,
+        observed: &ObservedState,
+        cx: &mut Context<'_>,
+    ) {
         if let Some(cluster) = cx.store.cluster() {
             if self.sent_roots.is_empty() {
                 self.sent_roots = cluster.trusted_roots().into();
@@ -91,11 +97,13 @@ impl Dispatcher {
             let message = ManagerMessage::TrustedRoots(Arc::clone(&self.sent_roots));
             cx.effects.push(Effect::Session { session, message });
         }
+        if !observed.fleet.is_supported(node) {
+            return self.close_session(node);
+        }
         self.assignments.open(node, session);
         self.lost_tasks.new_agents.push(node);
-        self.files.open(node, session, format, cx.store);
-        self.mesh.set_agent_format(node, session, format);
-        self.connect_tables(node, session, Some(format));
+        self.files.open(node, session, cx.store);
+        self.connect_tables(node, session);
     }
 
     pub fn close_session(&mut self, node: NodeId) {
@@ -105,14 +113,10 @@ impl Dispatcher {
     }
 
     /// Subscribes a node to the mesh, network and route tables. Task stops then wait for its acknowledgements.
-    fn connect_tables(&mut self, node: NodeId, session: SessionId, format: Option<u32>) {
+    fn connect_tables(&mut self, node: NodeId, session: SessionId) {
         self.mesh.connect(node, session);
-        if format >= Some(NETWORKS_FORMAT) {
-            self.networks.connect(node, session);
-        }
-        if format >= Some(ROUTES_FORMAT) {
-            self.routes.connect(node, session);
-        }
+        self.networks.connect(node, session);
+        self.routes.connect(node, session);
     }
 
     fn disconnect_tables(&mut self, node: NodeId) {
@@ -124,10 +128,8 @@ impl Dispatcher {
     /// Table updates do not wait for an unresponsive agent, and an unresponsive host gets no new connections.
     pub fn liveness_changed(&mut self, id: NodeId, observed: &ObservedState, store: &Store) {
         let liveness = observed.fleet.liveness(id);
-        match observed.fleet.session(id).filter(|_| liveness == Liveness::Responsive) {
-            Some(session) if !self.mesh.is_connected(id) => {
-                self.connect_tables(id, session, observed.supported_format(id))
-            }
+        match observed.fleet.supported_session(id).filter(|_| liveness == Liveness::Responsive) {
+            Some(session) if !self.mesh.is_connected(id) => self.connect_tables(id, session),
             Some(_) => {}
             None => self.disconnect_tables(id),
         }

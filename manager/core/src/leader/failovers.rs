@@ -26,7 +26,7 @@ impl Leader {
         let nodes = half_dead_nodes(observed, store, now);
         let mut has_changed =
             std::mem::replace(&mut observed.failovers.half_dead_nodes, nodes.clone()) != nodes;
-        for node in store.nodes().filter(|it| observed.failovers.unrecorded_disk_state(it, store).is_some()) {
+        for node in store.nodes().filter(|it| observed.failovers.unrecorded_disk_state(it).is_some()) {
             self.shutdowns.recheck_downtime(node.id);
         }
         let before = std::mem::take(&mut observed.failovers.stranded_tasks);
@@ -107,7 +107,7 @@ fn is_stranded(
         }
         OnNodeLoss::Replace if disk.has_containers => {
             let (ports, tasks) = (host_ports(service, task.revision), [task.id]);
-            let request = placement_request(store, service, task.revision, &ports, None, &tasks)?;
+            let request = placement_request(service, task.revision, &ports, None, &tasks)?;
             let bound = store.bound_node(service, task.revision, task.slot);
             let mut others = store
                 .nodes()

@@ -80,7 +80,6 @@ pub(super) fn judged_update<'a>(service: &'a Service, store: &Store) -> Option<&
         revision.is_some_and(|it| it.rollback_to.is_some() && update.started_at <= it.at)
     };
     let is_judged = (update.state == UpdateState::Updating || fails_requests(service, service.revision))
-        && store.state_format() >= SecondTry::FORMAT
         && !(spec.mode.is_job() || spec.readiness.ignores_requests || spec.canary.is_some())
         && !service.lifecycle().stops_tasks()
         && store.with_siblings(service).any(is_front)

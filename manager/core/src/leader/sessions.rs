@@ -12,7 +12,7 @@ use super::faulty_nodes::{FAULT_CHECK_INTERVAL, has_traffic_fault};
 use super::timers::Timer;
 use super::{Context, Leader, heartbeat_period, release_trials};
 use crate::interface::{CloseReason, Effect, MemoryReport, SessionId};
-use crate::observed::fleet::{AgentContact, Liveness};
+use crate::observed::fleet::{AgentContact, Liveness, NodeVersion};
 use crate::observed::{ObservedState, StatusChange};
 use crate::store::Store;
 
@@ -37,7 +37,6 @@ impl Leader {
         if let Some(session) = self.observed.fleet.open_session(node, session, cx.now, interval) {
             cx.effects.push(Effect::CloseSession { session, reason: CloseReason::Superseded(node) });
         }
-        self.observed.fleet.set_reports_failed_probes(node, registration.reports_unreachable);
         let facts = self.observed.node_facts.entry(node).or_default();
         facts.machines.set_active_machine(
             registration.machine.as_ref().map(|it| it.id),
@@ -47,13 +46,13 @@ impl Leader {
         facts.has_expired_certificate = false;
         facts.mesh_since = cx.now + MAX_MESH_SETUP;
         facts.volumes_due_at = cx.now + MAX_VOLUME_SCAN;
-        // Discard the old health report, because the new agent may be a version that never sends one.
+        // Discard the old health report, which describes an earlier agent process.
         if facts.health.take().is_some() {
             self.health_changed(node, cx);
         }
         self.send_welcome(session, node, cx);
         self.record_state_format(node, registration.state_format, store);
-        self.dispatcher.open_session(node, session, registration.state_format, cx);
+        self.dispatcher.open_session(node, session, &self.observed, cx);
         self.observed.volumes.session_changed(node);
         self.liveness_changed(node, cx);
         self.on_description(node, registration.engine, store);
@@ -100,7 +99,7 @@ impl Leader {
             node,
             node_index: stored.index,
             gateway_pool: cluster.gateway_pool,
-            ipv6: has_gateway_ipv6(store),
+            ipv6: true,
             data_port: cluster.data_port,
             heartbeat_ms: to_millis(heartbeat_period(store)),
             managers: self.dispatcher.manager_addresses(),
@@ -111,7 +110,7 @@ impl Leader {
     fn record_state_format(&mut self, node: NodeId, format: u32, store: &Store) {
         self.observed.node_facts.entry(node).or_default().supported_format = Some(format);
         self.transitions.recheck_format();
-        if self.observed.fleet.set_outdated(node, format < store.state_format()) {
+        if self.observed.fleet.set_version(node, NodeVersion::of(format, store.state_format())) {
             self.planner.wake_global_services(store);
         }
     }
@@ -217,8 +216,7 @@ impl Leader {
     fn acknowledge_heartbeat(&mut self, node: NodeId, session: SessionId, cx: &mut Context<'_>) {
         let interval = heartbeat_period(cx.store);
         self.observed.fleet.set_sent_interval(node, interval);
-        let ipv6 = has_gateway_ipv6(cx.store);
-        let message = ManagerMessage::Heartbeat { heartbeat_ms: to_millis(interval), ipv6 };
+        let message = ManagerMessage::Heartbeat { heartbeat_ms: to_millis(interval) };
         cx.effects.push(Effect::Session { session, message });
     }
 
@@ -357,11 +355,6 @@ fn missing_task_status(observed: &ObservedState, task: &Task, at: Timestamp) -> 
         return None;
     };
     Some(TaskStatus { error: error.to_owned(), ..TaskStatus::new(TaskState::Shutdown, at) })
-}
-
-/// Whether all nodes support IPv6 for tasks. An older node would drop the packets, and clients would hang.
-fn has_gateway_ipv6(store: &Store) -> bool {
-    store.state_format() >= 9
 }
 
 fn to_millis(interval: Duration) -> u32 {

@@ -111,14 +111,11 @@ impl NodeShutdowns {
 
     /// Returns actions that store the downtime of changed nodes, where it differs from the stored downtime.
     pub fn downtime_actions(&mut self, observed: &ObservedState, store: &Store) -> Vec<Action> {
-        if !store.supports_downtime() {
-            return Vec::new();
-        }
         let changed_nodes = std::mem::take(&mut self.changed_nodes);
         let record_disk = |&node: &NodeId| {
             Some(Action::RecordDeadDisk {
                 node,
-                is_dead: observed.failovers.unrecorded_disk_state(store.node(node)?, store)?,
+                is_dead: observed.failovers.unrecorded_disk_state(store.node(node)?)?,
             })
         };
         let disks: Vec<_> = changed_nodes.iter().filter_map(record_disk).collect();
@@ -187,11 +184,10 @@ fn running_tasks_on(observed: &ObservedState, node: NodeId, store: &Store) -> BT
     store.tasks_on_node(node).map(|task| task.id).filter(runs).collect()
 }
 
-/// Whether the store has the node's current downtime cause. An unknown or removed node needs no record, and
-/// an old state format can hold none.
+/// Whether the store has the node's current downtime cause. An unknown or removed node needs no record.
 fn is_downtime_recorded(node: NodeId, fleet: &Fleet, store: &Store) -> bool {
     let (Some(known), Some(node)) = (fleet.downtime_cause(node), store.node(node)) else { return true };
-    node.downtime.as_ref().map(|downtime| downtime.cause) == known || !store.supports_downtime()
+    node.downtime.as_ref().map(|downtime| downtime.cause) == known
 }
 
 fn slot_name(store: &Store, task: &Task) -> String {

@@ -97,6 +97,6 @@ pub(crate) fn gated_feature_error(
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
     ApiError::FailedPrecondition(format!(
         "cannot use {name} until all nodes are upgraded; these nodes run an older swarmd: \
-         {named}{more}. Nothing was changed; upgrade them, then retry"
+         {named}{more}. Nothing was changed; run `swarmctl cluster upgrade`, then retry"
     ))
 }

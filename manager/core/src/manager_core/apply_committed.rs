@@ -17,6 +17,7 @@ impl ManagerCore {
             if self.stopped {
                 return;
             }
+            self.migrate_old_data();
         }
         self.update_leadership(effects);
     }
@@ -124,7 +125,7 @@ impl ManagerCore {
     /// Creates the leader state once all entries from earlier terms are applied, and drops it on leadership loss.
     fn update_leadership(&mut self, effects: &mut Vec<Effect>) {
         let term = self.consensus.term();
-        let leads = self.consensus.is_ready_leader();
+        let leads = self.consensus.is_ready_leader() && self.store.pending_migration().is_none();
         if self.leader.as_ref().is_some_and(|leader| !leads || leader.term() != term) {
             self.end_leadership(effects);
         }

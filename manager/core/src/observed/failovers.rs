@@ -55,13 +55,10 @@ impl Failovers {
     }
 
     /// Returns the new value for [`Node::has_dead_disk`], if the stored one is known to be wrong.
-    pub fn unrecorded_disk_state(&self, node: &Node, store: &Store) -> Option<bool> {
+    pub fn unrecorded_disk_state(&self, node: &Node) -> Option<bool> {
         let is_dead = self.dead_disks.get(&node.id).is_some_and(|it| it.has_containers);
         let certain = if is_dead { &self.half_dead_nodes } else { &self.reported_nodes };
-        (is_dead != node.has_dead_disk
-            && certain.contains(&node.id)
-            && store.state_format() >= WarmGroup::FORMAT)
-            .then_some(is_dead)
+        (is_dead != node.has_dead_disk && certain.contains(&node.id)).then_some(is_dead)
     }
 
     pub fn has_lost_volumes(&self, node: NodeId) -> bool {

@@ -19,6 +19,7 @@ use std::time::Duration;
 use swarm_model::{DowntimeCause, NodeId, NodeLossTimeouts, NodeState, Timestamp};
 
 pub(crate) use downtime::tasks_keep_running;
+pub(crate) use eligibility::NodeVersion;
 use host_probe::ProbeState;
 pub(crate) use liveness::Liveness;
 use liveness::{LivenessEvidence, LivenessTimeouts};
@@ -71,8 +72,6 @@ struct NodeLiveness {
     last_host_contact: Timestamp,
     /// The state of the reachability probing of the host. `None` once the host responds or if it is not probed.
     probe: Option<ProbeState>,
-    /// Whether the agent reports failed probes. Older agents report only successful probes.
-    reports_failed_probes: bool,
     slow_link_until: Timestamp,
     liveness: Liveness,
     /// Whether the agent became unresponsive together with half of all agents. It then keeps the longer timeout, even
@@ -85,8 +84,7 @@ struct NodeLiveness {
     reconnect_grace: Duration,
     /// The reason, for operators, why the node's disk cannot take new tasks.
     disk_shortage: Option<String>,
-    /// Whether the node's swarmd is too old and would ignore options that the cluster's tasks may use.
-    outdated: bool,
+    version: NodeVersion,
     /// Whether the node is unable to encrypt while all other nodes do.
     cannot_encrypt: bool,
     /// The reason, for operators, why no container can start on the node.
@@ -126,7 +124,7 @@ impl NodeLiveness {
     }
 
     fn rejects_all_tasks(&self) -> bool {
-        self.outdated || self.cannot_encrypt || self.start_error.is_some()
+        self.version != NodeVersion::Current || self.cannot_encrypt || self.start_error.is_some()
     }
 
     fn timeouts(&self, mut loss_timeouts: NodeLossTimeouts) -> LivenessTimeouts {
@@ -208,7 +206,6 @@ impl Fleet {
             last_gap: None,
             last_host_contact: now,
             probe: None,
-            reports_failed_probes: false,
             slow_link_until: Timestamp::ZERO,
             liveness: Liveness::Responsive,
             in_agent_outage: false,
@@ -216,7 +213,7 @@ impl Fleet {
             sent_heartbeat_interval: heartbeat_interval,
             reconnect_grace,
             disk_shortage: None,
-            outdated: false,
+            version: NodeVersion::Current,
             cannot_encrypt: false,
             start_error: None,
             downtime: None,

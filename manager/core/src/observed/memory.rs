@@ -25,8 +25,6 @@ pub struct MemoryReport {
     /// The use without reclaimable caches.
     pub used_bytes: u64,
     pub tasks: BTreeMap<TaskId, TaskMemory>,
-    /// The mean bytes per task, including active page cache. Agents up to 0.2.0 report these instead of `tasks`.
-    pub service_means: BTreeMap<ServiceId, u64>,
     /// How many processes the kernel has killed in each running container.
     pub oom_kills: BTreeMap<TaskId, u64>,
 }
@@ -34,8 +32,8 @@ pub struct MemoryReport {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TaskMemory {
     pub bytes: u64,
-    /// Whether the container has anonymous volumes, which its image may declare. `None` if the agent is too old.
-    pub has_anonymous_volumes: Option<bool>,
+    /// Whether the container has anonymous volumes, which its image may declare.
+    pub has_anonymous_volumes: bool,
 }
 
 #[derive(Debug)]
@@ -80,11 +78,8 @@ impl ObservedMemory {
             return BTreeSet::new();
         }
         let used_bytes = report.used_bytes.min(total_bytes);
-        let measured = store.tasks_on_node(node).filter_map(|task| {
-            let mean = report.service_means.get(&task.service).filter(|_| task.outcome.is_none());
-            let mean = mean.map(|bytes| TaskMemory { bytes: *bytes, has_anonymous_volumes: None });
-            Some((task, report.tasks.get(&task.id).copied().or(mean)?))
-        });
+        let measured =
+            store.tasks_on_node(node).filter_map(|task| Some((task, *report.tasks.get(&task.id)?)));
         let mut measured: Vec<_> = measured.collect();
         let sum: u128 = measured.iter().map(|(_, it)| u128::from(it.bytes)).sum();
         let mut outside_bytes = used_bytes;
@@ -138,7 +133,7 @@ impl ObservedMemory {
 
     /// Reads the last report, however old, because a container's volumes never change.
     pub fn has_anonymous_volumes(&self, node: NodeId, task: TaskId) -> Option<bool> {
-        self.nodes.get(&node)?.tasks.get(&task)?.has_anonymous_volumes
+        Some(self.nodes.get(&node)?.tasks.get(&task)?.has_anonymous_volumes)
     }
 
     /// Returns the size to assume for an unmeasured task: the mean of the services' peaks. It is at most a quarter of the

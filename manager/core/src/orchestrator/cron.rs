@@ -1,9 +1,5 @@
 //! Evaluates job schedules: cron expressions in a time zone. Zone rules are bundled, not read from the host.
 
-mod lenient_syntax;
-
-use croner::Cron;
-use croner::parser::{CronParser, Seconds, Year};
 use jiff::ZonedDateTime;
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 use swarm_model::{Schedule, Timestamp};
@@ -12,10 +8,8 @@ use swarm_model::{Schedule, Timestamp};
 pub(crate) fn next_run_after(schedule: &Schedule, after: Timestamp) -> Result<Timestamp, String> {
     let Schedule { cron, time_zone, overlap: _ } = schedule;
     let invalid = |why: String| format!("{cron:?} {why}; e.g. \"0 3 * * *\" runs daily at 03:00");
-    let parser = CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed).build();
-    let times: Cron = parser
+    let times = crate::store::cron_parser()
         .parse(cron)
-        .or_else(|error| parser.parse(&lenient_syntax::normalize(cron)).map_err(|_| error))
         .map_err(|error| invalid(format!("is not a valid cron expression: {error}")))?;
     let after = to_zoned_time(after, find_zone(time_zone)?)
         .ok_or_else(|| invalid("cannot be evaluated: the date is out of range".to_owned()))?;
@@ -72,26 +66,6 @@ mod tests {
         check("30 2 * * *", "Europe/Berlin", "2026-03-28T12:00:00Z", "2026-03-29 03:00 CEST");
         // That night has 02:30 twice, and the job runs only once.
         check("30 2 * * *", "Europe/Berlin", "2026-10-25T00:30:00Z", "2026-10-26 02:30 CET");
-    }
-
-    #[test]
-    fn irregular_schedules_that_releases_stored_still_run() {
-        for (cron, day) in [
-            ("0 3 1, * *", "2027-01-01"),
-            ("0 3 * * ,sat,,sun", "2026-12-26"),
-            ("0 3 * * jan", "2026-12-28"),
-            ("0 3 * mon *", "2027-01-01"),
-            ("0 3 * * */FRI", "2026-12-25"),
-            ("0 3 * * 1,L", "2026-12-28"),
-            ("0 3 * * +1,", "2026-12-28"),
-            ("0 3 2 * L", "2027-01-02"),
-            ("0 3 , * 2", "2026-12-29"),
-            ("0 3 * * 4#2L", "2026-12-31"),
-            ("0 3 * * 4LL", "2026-12-31"),
-            ("0 3 26W5 * *", "2026-12-25"),
-        ] {
-            check(cron, "", "2026-12-24T03:00:00Z", &format!("{day} 03:00 UTC"));
-        }
     }
 
     #[test]

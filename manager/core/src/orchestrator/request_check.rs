@@ -65,7 +65,7 @@ pub(crate) fn version_responses(
     observed: &ObservedState,
     store: &Store,
 ) -> Option<VersionResponses> {
-    let update = service.update.as_ref().filter(|_| store.state_format() >= swarm_model::Ejection::FORMAT)?;
+    let update = service.update.as_ref()?;
     if store.stack_of_service(service).is_some_and(|it| it.status.state == StackState::RollingBack) {
         return None;
     }

@@ -92,9 +92,7 @@ fn reported_cause(status: &TaskStatus) -> Option<FailureCause> {
     if status.state == TaskState::Failed {
         Some(FailureCause::Failed { exit_code: status.exit_code, oom_killed: status.oom_killed, error })
     } else if status.state == TaskState::Rejected {
-        let reported = status.denied_registry.as_deref().filter(|it| legacy_text::is_domain(it));
-        // Older agents name the registry that denied access only in their error text.
-        let denied_registry = reported.or_else(|| legacy_text::denied_registry(&error)).map(str::to_owned);
+        let denied_registry = status.denied_registry.clone().filter(|it| legacy_text::is_domain(it));
         Some(FailureCause::Rejected { denied_registry, error })
     } else {
         (!error.is_empty()).then_some(FailureCause::Stopped { error })

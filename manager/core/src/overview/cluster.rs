@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use swarm_model::{
-    Availability, BackupSchedule, FirstBackup, HostPort, NodeRole, NodeState, ObjectKind, ProxyOptions,
-    Service, ServiceId, Stack, StackState, Timestamp, Volume,
+    Availability, BackupSchedule, FirstBackup, HostPort, NodeRole, NodeState, ObjectKind, Service, ServiceId,
+    Stack, StackState, Timestamp, Volume,
 };
 
 use super::view::{Activity, Problem, Remedy, Subject};
@@ -16,8 +16,6 @@ use crate::views::{LeaderView, MetricsEndpoint, wording};
 const STALL_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 /// The age at which a volume's standby copy counts as outdated. Copies are normally refreshed every few seconds.
 const MAX_WARM_COPY_AGE: Duration = Duration::from_secs(60);
-/// The first state format whose agents apply route rules and proxy options.
-const ROUTE_RULES_FORMAT: u32 = 14;
 
 fn new_warning(id: &str, subject: Subject, state: &str, since: Timestamp, cause: String) -> Problem {
     Problem { is_warning: true, ..Problem::new(id.to_owned(), subject, state, since, cause) }
@@ -48,7 +46,6 @@ pub(super) fn cluster_problems(view: &LeaderView<'_>, now: Timestamp) -> Vec<Pro
         .into_iter()
         .chain(volumes)
         .flatten()
-        .chain(outdated_proxy_problems(view, now))
         .chain(outdated_slot_problems(view))
         .chain(lost_successor_problems(view))
         .chain(subnet_overlaps(view))
@@ -96,33 +93,6 @@ fn no_proxy_problem(view: &LeaderView<'_>, now: Timestamp) -> Option<Problem> {
         remedies: vec![Remedy::on_any_host("swarmctl route ls")],
         ..Problem::new("cluster proxy".to_owned(), cluster_subject(view), "routes are not served", now, cause)
     })
-}
-
-/// Reports the proxy's nodes that ignore route rules and proxy options, while the cluster uses any.
-fn outdated_proxy_problems(view: &LeaderView<'_>, now: Timestamp) -> Vec<Problem> {
-    let placement = view.store.proxy_placement();
-    let outdated = placement.nodes().filter(|node| {
-        view.observed.supported_format(node.id).is_some_and(|format| format < ROUTE_RULES_FORMAT)
-            && view.observed.fleet.state(node.id) != NodeState::Down
-    });
-    let is_affected = std::cell::LazyCell::new(|| {
-        let mut routes = view.store.services().flat_map(|it| it.routed_specs()).flat_map(|it| &it.routes);
-        view.store.proxy_settings().options != ProxyOptions::default()
-            || routes.any(|it| !it.rules.is_empty())
-    });
-    let problems = outdated.filter(|_| *is_affected).map(|node| {
-        let name = wording::node_name(node);
-        let cause = format!(
-            "{name} runs an older swarmd, whose HTTP proxy ignores route rules and proxy options, and fails the \
-             requests of routes that need their rules; upgrade swarmd on that node"
-        );
-        let subject = Subject { kind: ObjectKind::Node, id: node.id.to_string(), name };
-        Problem {
-            remedies: vec![Remedy::on_any_host("swarmctl node ls")],
-            ..Problem::new(format!("proxy version {}", node.id), subject, "proxy is outdated", now, cause)
-        }
-    });
-    problems.collect()
 }
 
 fn metrics_label_problem(service: &Service) -> Option<Problem> {

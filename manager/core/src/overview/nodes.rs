@@ -80,6 +80,10 @@ pub(super) fn node_problem(
             fleet.session(node.id)?;
             let mut remedies = fleet.disk_shortage(node.id).map(|_| full_disk_remedies()).unwrap_or_default();
             remedies.push(Remedy::on_host(&name, "swarmctl cluster doctor"));
+            if !fleet.is_supported(node.id) {
+                let upgrade = vec![Remedy::on_any_host("swarmctl cluster upgrade")];
+                return Some(new("swarmd is too old", now, message, upgrade));
+            }
             let is_warning = !fleet.has_start_error(node.id);
             // A failing disk is reported as a separate problem.
             if (is_warning || view.observed.failovers.dead_disks.contains_key(&node.id))

@@ -3,7 +3,6 @@
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
-use swarm_model::legacy_text::audit::{self, DiffPart};
 use swarm_model::{
     ChangeDetail, ChangeRecord, EventPayload, FieldChange, Node, ObjectKind, Service, Timestamp, Verb,
 };
@@ -14,7 +13,6 @@ use crate::views::wording;
 
 /// The maximum length in bytes of a change's description. The audit trail has the full text.
 const MAX_DIFF_BYTES: usize = 80;
-const SCHEDULED_RUN: &str = "started a scheduled run";
 
 /// The audit trail's changes by object. The index is built lazily, as it is needed only if there is a problem.
 pub(super) struct RecentChanges<'a> {
@@ -105,11 +103,8 @@ fn describe_change((at, change): (Timestamp, &ChangeRecord), since: Timestamp) -
 }
 
 fn describe_update(change: &ChangeRecord) -> String {
-    let is_own_service_update = change.by.is_none() && change.kind == ObjectKind::Service;
     let mut text = match &change.detail {
-        Some(ChangeDetail::ScheduledRun) => return SCHEDULED_RUN.to_owned(),
-        // Before state format 14, a scheduled run is recorded as a service update with no author and no changes.
-        None if is_own_service_update && change.difference.is_empty() => return SCHEDULED_RUN.to_owned(),
+        Some(ChangeDetail::ScheduledRun) => return "started a scheduled run".to_owned(),
         Some(ChangeDetail::DependencyRestart) => {
             return "restarted the service after an update of its dependency".to_owned();
         }
@@ -120,34 +115,18 @@ fn describe_update(change: &ChangeRecord) -> String {
             return "forced a replacement of all tasks".to_owned();
         }
         Some(detail) => format!("{detail:#}"),
-        None => abbreviate_stored_text(&change.difference),
+        None => change.difference.clone(),
     };
     if text.len() > MAX_DIFF_BYTES {
         text.truncate(text.floor_char_boundary(MAX_DIFF_BYTES));
         text.push('…');
     }
-    let has_new_image = match &change.detail {
-        Some(detail) => detail.image_change().is_some(),
-        None => audit::image_change(&change.difference).is_some(),
-    };
+    let has_new_image = change.detail.as_ref().is_some_and(|it| it.image_change().is_some());
     match (text.is_empty(), has_new_image) {
         (true, _) => "applied the same settings again".to_owned(),
         (false, true) => format!("changed the {text}"),
         (false, false) => format!("changed {text}"),
     }
-}
-
-/// Shortens a change description stored before state format 14. Of an image with a new tag, only tags remain.
-fn abbreviate_stored_text(text: &str) -> String {
-    let parts = audit::parse_parts(text).map(|part| match part {
-        DiffPart::Image { scope, before, after } => {
-            let (before, after) = audit::tags_if_same_repo(before, after).unwrap_or((before, after));
-            format!("{scope}image {before} → {after}")
-        }
-        DiffPart::Changed { field, before, after } => format!("{field} {before} → {after}"),
-        DiffPart::Other(text) => text.to_owned(),
-    });
-    parts.collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]
@@ -159,10 +138,7 @@ mod tests {
         let options =
             |field, before, after| Some(ChangeDetail::Options(vec![FieldChange::new(field, before, after)]));
         for (stored, detail, expect) in [
-            ("image shop/worker:5.2.0 -> shop/worker:5.3.0", None, "changed the image 5.2.0 → 5.3.0"),
-            ("image a:1 -> b:2, replicas 3 -> 5", None, "changed the image a:1 → b:2, replicas 3 → 5"),
             ("env ~A, limits", None, "changed env ~A, limits"),
-            ("", None, "started a scheduled run"),
             ("", Some(ChangeDetail::ScheduledRun), "started a scheduled run"),
             ("", options("image", "shop/web:1", "shop/web:2"), "changed the image 1 → 2"),
             ("", options("user", "a, b -> c", ""), "changed user a, b -> c → none"),

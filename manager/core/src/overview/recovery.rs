@@ -1,6 +1,6 @@
 //! Notices about what a restore would lack. They leave the cluster's verdict unchanged.
 
-use swarm_model::{BackupSchedule, ObjectKind, Verification};
+use swarm_model::{ObjectKind, Verification};
 
 use super::cluster::cluster_subject;
 use super::view::{Problem, Remedy, Subject};
@@ -52,10 +52,7 @@ fn damaged_images_notice(view: &LeaderView<'_>) -> Option<Problem> {
 fn missing_images_notice(view: &LeaderView<'_>) -> Option<Problem> {
     let store = view.store;
     let schedule = store.cluster()?.backups.as_deref().filter(|it| !it.has_images && !it.is_paused)?;
-    store
-        .images()
-        .next()
-        .filter(|_| !store.is_limited() && store.state_format() >= BackupSchedule::IMAGES_FORMAT)?;
+    store.images().next().filter(|_| !store.is_limited())?;
     let cause =
         "the scheduled cluster backups do not contain the images that the cluster built or loaded".to_owned();
     let notice = Problem::new(

@@ -19,7 +19,7 @@ impl PlanState {
         // Each task of a global service is bound to a different node, so each has a separate reason.
         let ports = host_ports(service, task.revision);
         let required_node = store.bound_node(service, task.revision, task.slot)?;
-        let request = placement_request(store, service, task.revision, &ports, Some(required_node), &[])?;
+        let request = placement_request(service, task.revision, &ports, Some(required_node), &[])?;
         let rejection = self.scheduler.explain(&request);
         let rejection = PlacementRejection { is_global: true, ..rejection };
         if !rejection.excluded.is_empty() {
@@ -41,14 +41,7 @@ impl PlanState {
     ) -> Option<PlacementRejection> {
         let ports = host_ports(service, revision);
         let required_node = store.bound_node(service, revision, slot);
-        Some(self.scheduler.explain(&placement_request(
-            store,
-            service,
-            revision,
-            &ports,
-            required_node,
-            &[],
-        )?))
+        Some(self.scheduler.explain(&placement_request(service, revision, &ports, required_node, &[])?))
     }
 }
 
@@ -71,7 +64,6 @@ pub(crate) fn placement_order(service: &Service) -> impl Ord + use<> {
 
 /// Builds the scheduler request for a revision. Returns `None` if the revision is no longer stored.
 pub(crate) fn placement_request<'a>(
-    store: &Store,
     service: &'a Service,
     revision: u64,
     host_ports: &'a [HostPort],
@@ -88,9 +80,6 @@ pub(crate) fn placement_request<'a>(
         host_ports,
         generic_resources: &task.container.generic_resources,
         required_node,
-        ignores_memory_limit: store
-            .cluster()
-            .is_some_and(|it| it.predates_memory_placement(service.created_at)),
         starts_first: spec.update_order(&spec.update) == UpdateOrder::StartFirst,
         is_global: (service.spec.mode.is_global() || spec.primary_service().is_some())
             && !service.spec.keeps_data(),

@@ -251,7 +251,7 @@ impl<'a> TrialPlacement<'a> {
     fn place(&mut self, task: TrialTask<'a>, bound_node: Option<NodeId>) {
         let (store, ids, ports) = (self.store, [task.id], host_ports(task.service, task.revision));
         let node = bound_node.or_else(|| task.bonds(store).find_map(|bond| self.bonds.get(&bond).copied()));
-        let Some(request) = placement_request(store, task.service, task.revision, &ports, node, &ids) else {
+        let Some(request) = placement_request(task.service, task.revision, &ports, node, &ids) else {
             return;
         };
         let placement = with_group_constraints(

@@ -165,7 +165,7 @@ impl Query for GetImageUse {
     }
 }
 
-/// Lists the IDs of the nodes that run an older version, which would not keep the build caches of scopes apart.
+/// Lists the IDs of the nodes that run an older version than the cluster. They get no new work.
 #[derive(Debug, Clone)]
 pub struct ListOutdatedBuilders;
 
@@ -187,13 +187,7 @@ impl Query for GetBuildPlatforms {
     type Response = crate::store::BuildPlatforms;
 
     fn execute(self, input: &QueryInput<'_>) -> Result<Self::Response, ApiError> {
-        let mut plan = input.store.build_platforms(&self.0);
-        // An older format records only one platform per image.
-        if input.store.state_format() < Image::INDEX_FORMAT && plan.required.len() + plan.optional.len() > 1 {
-            (plan.required, plan.optional) =
-                (plan.required.pop_first().into_iter().collect(), BTreeSet::new());
-        }
-        Ok(plan)
+        Ok(input.store.build_platforms(&self.0))
     }
 }
 

@@ -97,9 +97,7 @@ impl<'a> FitCriteria<'a> {
 
     #[inline]
     fn has_capacity(&self, host: &NodeEntry, on_node: TaskCounts) -> bool {
-        self.footprint
-            .reservations
-            .fits_in(host.resources_free_for(self.footprint.service, self.footprint.ignores_memory_limit))
+        self.footprint.reservations.fits_in(host.resources_free_for(self.footprint.service))
             && self.placement.max_replicas_per_node.is_none_or(|limit| on_node.tasks < limit)
             && !self.footprint.host_ports.iter().any(|port| host.uses_port(*port))
             && host.may_start(on_node.starting_tasks)

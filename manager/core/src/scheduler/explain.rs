@@ -98,7 +98,7 @@ pub(super) fn failed_filters(
     if host.is_disk_full && (request.is_global || request.required_node != Some(host.id)) {
         causes.push(ExclusionCause::Pressure("low on disk space".to_owned()));
     }
-    let free = host.resources_free_for(request.service, request.ignores_memory_limit);
+    let free = host.resources_free_for(request.service);
     let lacks_cpu = reservations.cpu_nanos > free.cpu_nanos;
     let lacks_memory = reservations.memory_bytes > free.memory_bytes;
     if lacks_cpu || lacks_memory {
@@ -152,10 +152,7 @@ impl NodeSurvey {
         let missing = match first {
             // Rank by task count, so that the suggested increase of the replicas-per-node limit is the smallest.
             ExclusionCause::MaxReplicas(_) if causes.len() == 1 => on_node.tasks.into(),
-            _ => shortage_millionths(
-                need,
-                host.resources_free_for(request.service, request.ignores_memory_limit),
-            ),
+            _ => shortage_millionths(need, host.resources_free_for(request.service)),
         };
         let distance = (causes.len() * weight, missing, host.id);
         let (count, closest) = self.excluded.entry(first.clone()).or_default();
@@ -206,7 +203,7 @@ impl NodeSurvey {
                 node: host.id,
                 name: display_name(host),
                 needed_resources,
-                free_resources: host.resources_free_for(request.service, request.ignores_memory_limit),
+                free_resources: host.resources_free_for(request.service),
             })
         };
         let mut excluded: Vec<Exclusion> = self

@@ -141,7 +141,6 @@ impl Scheduler {
         let node = self.nodes.ensure_slot(task.node);
         let footprint = Arc::new(Footprint {
             service,
-            ignores_memory_limit: false,
             reservations,
             host_ports: host_ports.into(),
             generic_resources: generic_resources.clone(),

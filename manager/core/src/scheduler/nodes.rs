@@ -70,7 +70,6 @@ pub(super) enum Schedulability {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Footprint {
     pub(super) service: ServiceId,
-    pub(super) ignores_memory_limit: bool,
     pub(super) reservations: Resources,
     pub(super) host_ports: Box<[HostPort]>,
     pub(super) generic_resources: BTreeMap<String, GenericDemand>,
@@ -269,8 +268,8 @@ impl NodeEntry {
     }
 
     #[inline]
-    pub(super) fn resources_free_for(&self, service: ServiceId, ignores_memory_limit: bool) -> Resources {
-        let free = if ignores_memory_limit { self.free_machine_resources() } else { self.free_resources() };
+    pub(super) fn resources_free_for(&self, service: ServiceId) -> Resources {
+        let free = self.free_resources();
         match self.held.as_deref() {
             Some((holder, held)) if *holder != service => free.saturating_sub(*held),
             Some(_) | None => free,

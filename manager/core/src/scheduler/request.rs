@@ -50,8 +50,6 @@ pub struct PlacementRequest<'a> {
     pub is_global: bool,
     /// Whether a replaced task keeps running until its replacement runs.
     pub starts_first: bool,
-    /// Whether the reservations may use all of a machine's memory, also beyond the limit of its cgroup.
-    pub ignores_memory_limit: bool,
     pub tasks: &'a [TaskId],
 }
 
@@ -67,7 +65,6 @@ impl PlacementRequest<'_> {
     pub(super) fn footprint(&self) -> Footprint {
         Footprint {
             service: self.service,
-            ignores_memory_limit: self.ignores_memory_limit,
             reservations: self.reservations,
             host_ports: self.host_ports.into(),
             generic_resources: self.generic_resources.clone(),

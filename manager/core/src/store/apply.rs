@@ -8,6 +8,7 @@ mod data;
 mod files;
 mod holds;
 mod live_settings;
+mod migrations;
 mod moves;
 mod networks;
 mod nodes;
@@ -33,6 +34,7 @@ use swarm_model::{
     ServiceId, Task, TaskId, Timestamp,
 };
 
+pub(crate) use self::migrations::cron::parser as cron_parser;
 use super::audit::event_for_action;
 use super::{Action, Payload, Store};
 

@@ -38,7 +38,6 @@ impl Operations {
         let cluster = self.query(&Principal::Manager, GetSecrets).await?;
         let has_images =
             wire.images.or(cluster.backups.as_ref().map(|it| it.has_images)).unwrap_or(wire.every_ms > 0);
-        let has_images = has_images && cluster.format >= BackupSchedule::IMAGES_FORMAT;
         Ok(BackupSchedule { has_images, ..wire.try_into().map_err(from_convert_error)? })
     }
 
@@ -75,10 +74,7 @@ impl Operations {
         let destination = self.backup_destination(&cluster, &settings.location).await?;
         let (mut capture, now) =
             (self.query(&Principal::Manager, CaptureState).await?, self.engine.clock().now());
-        if settings.keep > 0
-            && BackupSchedule::INTERVAL_RANGE.contains(&settings.every)
-            && cluster.format >= BackupSchedule::DECLARED_FORMAT
-        {
+        if settings.keep > 0 && BackupSchedule::INTERVAL_RANGE.contains(&settings.every) {
             capture = capture.with_cluster_backups(BackupSchedule {
                 last_success_at: now,
                 failure: None,

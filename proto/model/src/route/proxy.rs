@@ -78,7 +78,6 @@ impl ProxySettings {
     /// Each name costs several requests per minute, of the same rate limit as certificates.
     pub const MAX_DNS_NAMES: usize = 16;
     pub const DNS_TTL_SECONDS: u32 = 60;
-    pub const DNS_FORMAT: u32 = 16;
 
     /// Parses IP addresses, CIDR blocks and the word `cloudflare` into a sorted list.
     pub fn parse_trusted_proxies(texts: &[String]) -> Result<Vec<IpNet>, String> {

@@ -32,8 +32,8 @@ messages! {
         statuses,
         state_format,
         shutdown_notice as departure: shutdown_notice,
-        reports_unreachable as reports_unanswered,
-        machine,
+        machine;
+        to_wire { reports_unanswered: true }
     }
     CertificateReport as agent_message::Certified {
         root_digest: max_bytes(MAX_DIGEST_BYTES, "length in bytes of the root CA certificate's digest"),
@@ -91,7 +91,7 @@ impl TryFrom<wire::AgentMessage> for FromAgent {
     }
 }
 
-/// Decodes a heartbeat or a report inside it. Reports are sent this way so that older managers ignore them.
+/// Decodes a heartbeat or a report inside it.
 fn decode_heartbeat(heartbeat: Heartbeat) -> Result<AgentMessage, ConvertError> {
     Ok(match heartbeat {
         Heartbeat { volumes: Some(volumes), .. } => AgentMessage::Volumes(decode_node_volumes(volumes)?),

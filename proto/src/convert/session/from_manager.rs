@@ -66,9 +66,7 @@ impl TryFrom<wire::ManagerMessage> for model::ManagerMessage {
             Message::Heartbeat(Heartbeat { volumes: Some(it), .. }) => Self::Volumes(read(it)?),
             Message::Heartbeat(Heartbeat { task_stream: Some(it), .. }) => Self::OpenTaskStream(read(it)?),
             Message::Heartbeat(it) if !it.ask_hosts.is_empty() => Self::ProbeHosts(read(it.ask_hosts)?),
-            Message::Heartbeat(Heartbeat { heartbeat_ms, ipv6, .. }) => {
-                Self::Heartbeat { heartbeat_ms, ipv6 }
-            }
+            Message::Heartbeat(Heartbeat { heartbeat_ms, .. }) => Self::Heartbeat { heartbeat_ms },
             Message::Trust(trust) => Self::TrustedRoots(trust.root_certificates.into()),
             Message::Managers(managers) => Self::Managers(managers.addresses),
         })
@@ -89,9 +87,7 @@ impl From<&model::ManagerMessage> for wire::ManagerMessage {
             Model::SubscribeLogs(logs) => Message::SubscribeLogs(logs.into()),
             Model::LostTasks(it) => Message::LostTasks(wire::LostTasks { tasks: it.to_wire() }),
             Model::CancelLogs(id) => Message::CancelLogs(*id),
-            &Model::Heartbeat { heartbeat_ms, ipv6 } => {
-                Message::Heartbeat(Heartbeat { heartbeat_ms, ipv6, ..empty })
-            }
+            &Model::Heartbeat { heartbeat_ms } => Message::Heartbeat(Heartbeat { heartbeat_ms, ..empty }),
             Model::ProbeHosts(it) => Message::Heartbeat(Heartbeat { ask_hosts: it.to_wire(), ..empty }),
             Model::OpenTaskStream(it) => Message::Heartbeat(Heartbeat { task_stream: it.to_wire(), ..empty }),
             Model::Volumes(it) => Message::Heartbeat(Heartbeat { volumes: it.to_wire(), ..empty }),

@@ -72,11 +72,8 @@ pub(super) fn encode_node_volumes(volumes: &model::NodeVolumes) -> wire::NodeVol
         epoch: volumes.epochs.get(name).copied().unwrap_or(0),
         successor: volumes.successors.get(name).map(WireField::to_wire),
     };
-    let is_plain = |it: &wire::NodeVolume| model::is_swarm_service_name(&it.name);
-    let (named, set_aside): (Vec<_>, _) =
-        volumes.sizes.iter().map(volume).partition(|it| model::check_volume_name(&it.name).is_ok());
-    let (plain, dotted) = named.into_iter().partition(is_plain);
-    wire::NodeVolumes { volumes: plain, free_bytes: volumes.free_bytes, dotted, set_aside }
+    let list = volumes.sizes.iter().map(volume).collect();
+    wire::NodeVolumes { volumes: list, free_bytes: volumes.free_bytes, ..Default::default() }
 }
 
 impl Entry<MoveKey, u64> for GroupMember {

@@ -35,10 +35,7 @@ pub async fn check_managers(credentials: &Credentials, addresses: &[String]) -> 
 
 async fn check_manager(dialler: &Dialler, address: &str) -> Vec<Finding> {
     match tokio::time::timeout(PROBE_TIMEOUT, probe(dialler, address)).await {
-        Ok(Ok((elapsed, skew))) => {
-            let clock = skew.map(|skew| clock_finding(address, skew));
-            [Some(latency_finding(address, elapsed)), clock].into_iter().flatten().collect()
-        }
+        Ok(Ok((elapsed, skew))) => vec![latency_finding(address, elapsed), clock_finding(address, skew)],
         Ok(Err(reason)) => vec![unreachable_finding(address, &reason)],
         Err(_) => {
             vec![unreachable_finding(address, &format!("timed out after {} s", PROBE_TIMEOUT.as_secs()))]
@@ -46,19 +43,15 @@ async fn check_manager(dialler: &Dialler, address: &str) -> Vec<Finding> {
     }
 }
 
-/// Returns the response time, and how many seconds the manager's clock is ahead (`None` for old versions).
-async fn probe(dialler: &Dialler, address: &str) -> Result<(Duration, Option<f64>), String> {
+/// Returns the response time, and how many seconds the manager's clock is ahead .
+async fn probe(dialler: &Dialler, address: &str) -> Result<(Duration, f64), String> {
     let channel = dialler.connect(address).await.map_err(|error| swarm_errors::chain(&error))?;
     let started = Instant::now();
     let response = CertificateAuthorityClient::new(channel).get_clock(v1::GetClockRequest {}).await;
     let elapsed = started.elapsed();
-    let theirs = match response {
-        Ok(response) => response.into_inner().now as f64 / 1e6,
-        Err(status) if status.code() == Code::Unimplemented => return Ok((elapsed, None)),
-        Err(status) => return Err(status.message().to_owned()),
-    };
+    let theirs = response.map_err(|status| status.message().to_owned())?.into_inner().now as f64 / 1e6;
     let ours = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64();
-    Ok((elapsed, Some(theirs + elapsed.as_secs_f64() / 2.0 - ours)))
+    Ok((elapsed, theirs + elapsed.as_secs_f64() / 2.0 - ours))
 }
 
 fn latency_finding(address: &str, elapsed: Duration) -> Finding {

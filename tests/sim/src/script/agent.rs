@@ -169,14 +169,7 @@ impl Agent {
     pub fn registration(&self, now: Timestamp) -> Registration {
         let statuses = self.tasks.iter().map(|(id, entry)| (*id, entry.status(now))).collect();
         let (engine, shutdown_notice) = (self.engine.clone(), self.shutdown_notice);
-        Registration {
-            engine,
-            statuses,
-            state_format: self.state_format,
-            shutdown_notice,
-            reports_unreachable: true,
-            machine: None,
-        }
+        Registration { engine, statuses, state_format: self.state_format, shutdown_notice, machine: None }
     }
 
     /// Sets the shutdown notice, which the agent sends in its next step.

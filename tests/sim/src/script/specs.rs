@@ -76,7 +76,7 @@ pub fn deploy_request(spec: &StackSpec) -> DeployStack {
         dry_run: false,
         keep_removed: false,
         keep_services: Vec::new(),
-        backups: None,
+        backups: [].into(),
         keep_failed: false,
         client: ClientIntent::default(),
         preview: None,

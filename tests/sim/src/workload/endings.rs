@@ -86,7 +86,7 @@ impl World {
         self.submit(deploy.clone());
         self.run_for(SETTLE_TIME);
         deploy.spec.services[0].task.container.env.push("VERSION=2".to_owned());
-        self.submit(DeployStack { backups: Some([].into()), ..deploy });
+        self.submit(DeployStack { backups: [].into(), ..deploy });
         let rollback = RollbackStack { to_revision: None, ..self.draw(site).roll_back_stack() };
         self.send_request_as(caller(None), Request::command(rollback), false);
         self.run_for(SETTLE_TIME);
@@ -126,7 +126,7 @@ impl World {
         self.power_off(host);
         self.run_until(SETTLE_TIME * 6, |world| world.checks.leader_view.node(node) == Some(NodeState::Down))
             .then_some(())?;
-        if site == PREVIEW && self.expects_fix(Mutation::BlockPreviewName) {
+        if site == PREVIEW {
             self.replace_preview();
         } else if self.rngs.get("endings").coin_flip() {
             self.submit(RemoveNode { node: node.to_string(), force: true });

@@ -226,9 +226,7 @@ impl World {
                 })
             })
             .is_some_and(|it| it.labels.contains_key(SCHEDULED_LABEL));
-        let is_recorded = self.workload.old_format >= super::FORMAT_WITH_FIXES
-            || self.mutator.is_active(Mutation::RollBackWithoutBackups);
-        if had_schedule && is_recorded && after.volumes[&name].backups.is_none() {
+        if had_schedule && after.volumes[&name].backups.is_none() {
             self.fail_check("backups", format!("the rollback of {site} left its backups off"));
         }
     }

@@ -99,10 +99,10 @@ pub fn roll_back_to_backups(world: &mut World) -> Option<()> {
     let mut site = plain_site(SITE);
     let data = &mut site.spec.volumes[0];
     data.labels.insert(SCHEDULED_LABEL.to_owned(), String::new());
-    site.backups = Some([(data.name.clone(), world.draw(SITE).schedule())].into());
+    site.backups = [(data.name.clone(), world.draw(SITE).schedule())].into();
     deploy(world, site.clone())?;
     site.spec.services[0].task.container.env.push("VERSION=2".to_owned());
-    deploy(world, DeployStack { backups: Some([].into()), ..site })?;
+    deploy(world, DeployStack { backups: [].into(), ..site })?;
     let rollback = RollbackStack { to_revision: Some(1), ..world.draw(SITE).roll_back_stack() };
     world.send_request_as(caller(None), Request::command(rollback), false);
     visit(world)

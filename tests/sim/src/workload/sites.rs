@@ -153,7 +153,7 @@ impl<'a> Draw<'a> {
         let schedule =
             self.with(Feature::Backups, Self::schedule).filter(|_| !is_preview && !self.reaches_out);
         let has_backups = schedule.is_some();
-        let backups = Some(schedule.map(|it| (self.name("data"), it)).into_iter().collect());
+        let backups = schedule.map(|it| (self.name("data"), it)).into_iter().collect();
         let labels =
             || has_backups.then(|| (SCHEDULED_LABEL.to_owned(), String::new())).into_iter().collect();
         let volume = |name| VolumeSpec {

@@ -270,29 +270,6 @@ fn assert_returns_after_down(choose_storage: fn(&mut swarm_manager_core::api::St
 }
 
 #[test]
-fn older_client_cannot_redeploy_a_service_with_newer_options() {
-    let world = TestWorld::with_agents(4502, 1, 1);
-    let of_format = |format: u32| {
-        let mut stack = project(&world, "");
-        stack.services[0].task.restart.in_place = format >= 13;
-        stack.services[0].readiness.skips_ports = format >= 14;
-        stack
-    };
-    for (stored, sent) in [12, 13, 14].into_iter().flat_map(|stored| [12, 13, 14].map(|sent| (stored, sent)))
-    {
-        let mut world = TestWorld::with_agents(4502, 1, 1);
-        deploy_and_wait(&mut world, &of_format(stored));
-        let request = DeployStack { dry_run: true, ..deploy_request(&of_format(sent)) };
-        assert!(world.command(request.clone()).is_ok(), "a current client may remove any option");
-        let client = ClientIntent { supported_format: None, ..ClientIntent::default() };
-        match world.command(DeployStack { client, ..request }) {
-            Ok(_) => assert!(sent >= stored, "{stored} {sent}"),
-            Err(error) => assert!(sent < stored && error.to_string().contains("upgrade swarmctl"), "{error}"),
-        }
-    }
-}
-
-#[test]
 fn a_reader_keeps_the_data_of_a_removed_writer() {
     let mut world = TestWorld::with_agents(61, 1, 1);
     let mut stack = project(&world, "./data:/data");

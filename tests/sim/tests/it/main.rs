@@ -25,6 +25,7 @@ mod live_settings;
 mod machines;
 mod members;
 mod memory;
+mod mixed_versions;
 mod networks;
 mod node_health;
 mod one_shots;

@@ -14,7 +14,7 @@ const PERCENT: u64 = (8 << 30) / 100;
 
 fn use_by_name(name: &str) -> TaskMemory {
     let percent = name.rsplit_once('-').and_then(|(_, number)| number.parse().ok()).unwrap_or(0);
-    TaskMemory { bytes: percent * PERCENT, has_anonymous_volumes: Some(name.contains("image-volume")) }
+    TaskMemory { bytes: percent * PERCENT, has_anonymous_volumes: name.contains("image-volume") }
 }
 
 /// Lets all nodes report every three seconds.

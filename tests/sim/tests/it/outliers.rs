@@ -122,10 +122,7 @@ fn an_outlier_is_replaced_only_with_the_option_without_data_and_with_backoff() {
         // The replacements are due after 10, 30, 70 and 150 s.
         for _ in 0..120 {
             (0..world.agents.len()).for_each(|host| {
-                world.report_memory(host, 0, |_| TaskMemory {
-                    bytes: 1,
-                    has_anonymous_volumes: Some(has_volume),
-                })
+                world.report_memory(host, 0, |_| TaskMemory { bytes: 1, has_anonymous_volumes: has_volume })
             });
             let running = world.running("web");
             assert!(running.len() >= 3);

@@ -193,12 +193,12 @@ fn a_redirect_needs_no_task_and_no_port() {
 fn an_older_client_cannot_remove_rules() {
     let (mut world, web) = (TestWorld::with_agents(956, 1, 1), service("shop_web /!"));
     stacks::deploy_and_wait(&mut world, &specs::stack("shop", &[&web]));
-    assert!(check_client_format(&web, 13).unwrap_err().to_string().contains("uses route rules"));
-    for (text, format) in [("shop_web /", None), ("shop_web /", Some(13)), ("shop_renamed /", None)] {
+    assert!(check_client_format(&web, 13).unwrap_err().to_string().contains("upgrade swarmctl"));
+    for (text, format) in [("shop_web /", 0), ("shop_web /", 15), ("shop_renamed /", 0)] {
         let mut request = deploy_request(&specs::stack("shop", &[&service(text)]));
         request.client.supported_format = format;
         let error = world.command(request).expect_err(text).to_string();
-        assert!(error.contains("which this client version does not support"), "{error}");
+        assert!(error.contains("upgrade swarmctl"), "{error}");
     }
 }
 
@@ -407,20 +407,5 @@ fn a_stack_change_that_opens_a_route_warns() {
         let warnings = run(&mut world, command).unwrap();
         let opened = warnings.iter().filter(|it| it.starts_with("shop.example.com/admin is now open"));
         assert_eq!(opened.count(), usize::from(is_opened), "{command}: {warnings:?}");
-    }
-}
-
-#[test]
-fn a_proxy_node_that_ignores_rules_is_an_error() {
-    let current = swarm_model::STATE_FORMAT;
-    for (text, format, is_error) in [("web /!", 13, true), ("web /", 13, false), ("web /!", current, false)] {
-        let mut world = TestWorld::with_agents(961, 1, 2);
-        world.run_service(&service(text), 1);
-        world.agents[1].state_format = format;
-        world.restart_agent(1);
-        world.run_for(Duration::from_secs(16));
-        let view = world.query(GetOverview::default()).unwrap().unwrap();
-        let mut errors = view.overview.problems.iter().filter(|it| !it.is_warning);
-        assert_eq!(errors.any(|it| it.cause.contains("upgrade swarmd")), is_error, "{text}, {format}");
     }
 }

@@ -33,7 +33,7 @@ fn request(stack: &str, replicas: u32, schedule: Option<BackupSchedule>) -> Depl
     let (name, content) = (format!("{stack}_s3"), FileContent("key".to_owned().into()));
     let files =
         vec![CreateFile { kind: FileKind::Secret, name, labels: [].into(), content, is_template: false }];
-    let backups = Some(schedule.map(|it| ("data".to_owned(), it)).into_iter().collect());
+    let backups = schedule.map(|it| ("data".to_owned(), it)).into_iter().collect();
     DeployStack { backups, ..deploy_request(&StackSpec { volumes, files, ..specs::stack(stack, &[&db]) }) }
 }
 
@@ -83,8 +83,6 @@ fn a_declared_schedule_waits_for_data_and_survives_redeployments_and_rollbacks()
     record(&mut world, Some("it is full"));
     let failed = stored(&mut world).unwrap();
     assert_eq!(deploy(&mut world, Some(schedule("/nas", 6))).changes, []);
-    // An older client sends no schedules.
-    world.command(DeployStack { backups: None, ..request("shop", 1, None) }).unwrap();
     assert_eq!(stored(&mut world), Some(failed.clone()));
     deploy(&mut world, Some(BackupSchedule { keep: 99, ..schedule("/nas", 2) }));
     roll_back(&mut world, None).unwrap();

@@ -149,23 +149,6 @@ fn the_agent_disconnects_from_an_unresponsive_manager() {
     );
 }
 
-/// Before the last upgrade, older nodes would drop IPv6 traffic.
-#[test]
-fn tasks_get_ipv6_addresses_once_the_last_node_is_upgraded() {
-    connected(
-        "
-        > wait 1000
-        send heartbeat
-        > heartbeat all-upgraded
-        write node epoch=1
-        open network 1
-        > wait 1000
-        send heartbeat
-        > heartbeat all-upgraded
-        ",
-    );
-}
-
 #[test]
 fn each_heartbeat_response_can_change_the_heartbeat_interval() {
     connected(

@@ -69,7 +69,7 @@ pub(in crate::admission) fn protect_data(
         losses.extend(request.spec.services.iter().flat_map(|spec| comparison.losses_by_overlap(spec)));
     }
     if !losses.is_empty() {
-        return Err(errors::deployment_error(&losses, request.client.supported_format.is_some()));
+        return Err(errors::deployment_error(&losses));
     }
     let StackSpec { services, volumes, .. } = &mut request.spec;
     volumes.retain(|volume| !hiding.contains(&volume.name));

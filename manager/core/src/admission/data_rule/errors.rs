@@ -91,7 +91,7 @@ fn mount_instructions(mount: &Mount, name: &str, target: &str) -> String {
 }
 
 /// Builds the error for all `losses`. `has_flag` is false if the client is too old for `--unmount-volume`.
-pub(super) fn deployment_error(losses: &[DataLoss], has_flag: bool) -> ApiError {
+pub(super) fn deployment_error(losses: &[DataLoss]) -> ApiError {
     let explained = &losses[..losses.len().min(MAX_LISTED_PATHS)];
     let mut text = explained.iter().map(|loss| loss.text.as_str()).collect::<Vec<_>>().join("\n  ");
     if losses.len() > explained.len() {
@@ -99,9 +99,8 @@ pub(super) fn deployment_error(losses: &[DataLoss], has_flag: bool) -> ApiError 
     }
     let volumes: BTreeSet<&str> = explained.iter().map(|loss| loss.volume.as_str()).collect();
     let flags: Vec<String> = volumes.iter().map(|name| format!("--unmount-volume {name}")).collect();
-    let upgrade = if has_flag { "" } else { "upgrade swarmctl and " };
     ApiError::FailedPrecondition(format!(
-        "{text}\n  To continue without the data, which stays in the volume, {upgrade}repeat the command with: {}",
+        "{text}\n  To continue without the data, which stays in the volume, repeat the command with: {}",
         flags.join(" ")
     ))
 }

@@ -6,7 +6,6 @@ use super::*;
 use crate::admission::PendingClaims;
 use crate::observed::raft_membership::RaftStatus;
 use crate::observed::volumes::ObservedVolumes;
-use crate::store::format_versions::strip_unsupported;
 use crate::store::tests::cluster;
 use crate::store::{Payload, Store};
 
@@ -107,18 +106,6 @@ fn only_valid_scopes_of_accounts_below_admin_are_stored() {
     accounts.rejects(limit("bob"), "valid for the whole cluster");
     accounts.run(CreateToken { role, ..token("root", 4) }).unwrap();
     accounts.rejects(limit("root"), "an admin cannot");
-}
-
-#[test]
-fn format_13_supports_neither_scopes_nor_reusable_tokens() {
-    let mut accounts = Accounts::new();
-    let missing = |actions: Result<Vec<Action>, String>| {
-        let mut payload = Payload { at: Timestamp::ZERO, by: None, actions: actions.unwrap() };
-        Vec::from_iter(strip_unsupported(&mut payload, 13).iter().map(|feature| feature.name))
-    };
-    assert_eq!(missing(accounts.run(invite("ann", 1, Some(scope("shop"))))), ["scoped operators"]);
-    assert_eq!(missing(accounts.run(token("ci", 2))), ["reusable tokens"]);
-    assert!(missing(accounts.run(invite("bob", 3, None))).is_empty());
 }
 
 #[test]

@@ -148,7 +148,7 @@ fn stack(name: &str, edit: impl FnOnce(&mut ServiceSpec)) -> DeployStack {
         keep_removed: false,
         keep_services: Vec::new(),
         keep_failed: false,
-        backups: None,
+        backups: [].into(),
         client: ClientIntent::default(),
         preview: None,
     }

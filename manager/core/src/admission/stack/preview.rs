@@ -46,11 +46,6 @@ pub(super) fn admit(
     if check_service_name(&of).is_err() || name.is_empty() || *stack != Preview::stack_name(&of, &name) {
         return invalid(format!("its stack must be named STACK-PREVIEW, not {stack}"));
     }
-    if store.state_format() < Preview::FORMAT {
-        return Err(ApiError::FailedPrecondition(
-            "previews need a newer swarmd on every node; upgrade the cluster first".to_owned(),
-        ));
-    }
     check_name_is_free(store, stack, &of)?;
     let is_live = store.stack(stack).is_some_and(|it| it.status.state != StackState::Removing);
     let expires_at = match current {
@@ -110,7 +105,7 @@ fn foreign_use(store: &Store, request: &DeployStack) -> Option<String> {
             return Some(format!("volume {} already exists outside the preview", volume.name));
         }
     }
-    if let Some(volume) = request.backups.iter().flat_map(|it| it.keys()).next() {
+    if let Some(volume) = request.backups.keys().next() {
         return Some(format!("volume {volume} has a backup schedule"));
     }
     let own: Vec<(ResourceKind, &str)> = store.owned_objects(stack).chain(declared).collect();

@@ -100,7 +100,6 @@ impl Admission<'_> {
             networks,
             volumes,
             files,
-            client_formats: old.client_formats.clone(),
             project: ProjectRecord { deliveries: [].into(), ..old.project.clone() },
             ..trial.new_revision()
         };

@@ -149,13 +149,11 @@ impl DeploymentBuilder<'_, '_> {
         let services = self.deploy_services(services, &[])?;
         // A kept access rule may need a secret that the restored revision did not have.
         let files = self.with_kept_files(files);
-        let client_formats = old.client_formats.clone();
         Ok(StackRevision {
             services,
             networks,
             volumes,
             files,
-            client_formats,
             project: swarm_model::ProjectRecord { deliveries, ..old.project.clone() },
             rollback_to: Some(to),
             ..self.new_revision()

@@ -7,7 +7,6 @@
 
 mod backups;
 mod deliveries;
-mod earlier_releases;
 mod exited;
 mod files;
 mod recreation;
@@ -103,16 +102,12 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
     }
 
     pub fn new_revision(&self) -> StackRevision {
-        let mut revision = StackRevision {
+        StackRevision {
             at: self.admission.now,
             by: self.admission.caller.actor().cloned(),
             changes: crate::store::stored_changes(&self.changes),
             ..StackRevision::default()
-        };
-        if self.store.state_format() < swarm_model::ChangeDetail::FORMAT {
-            (revision.summary, revision.changes) = (revision.description(), Vec::new());
         }
-        revision
     }
 
     /// Converts the builder into the result for the client: the stack's name, the changes and the warnings.

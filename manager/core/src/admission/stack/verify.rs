@@ -48,11 +48,6 @@ impl Command for VerifyStack {
         if lookup::stack(store, &stack)?.preview.is_some() {
             return fail(format!("stack {stack} is a preview, which has no backups"));
         }
-        if store.state_format() < Verification::FORMAT {
-            return fail(
-                "stack verify needs a newer swarmd on every node; upgrade the cluster first".to_owned(),
-            );
-        }
         let name = Verification::copy_of_stack(&stack);
         let ttl = match (self.step, store.stack(&name)) {
             (VerifyStep::Record { has_passed }, _) => {
@@ -90,7 +85,7 @@ impl Command for VerifyStack {
             keep_removed: false,
             keep_services: Vec::new(),
             keep_failed: true,
-            backups: None,
+            backups: [].into(),
             client: ClientIntent::default(),
             preview,
         };

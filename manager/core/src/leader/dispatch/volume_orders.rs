@@ -61,7 +61,7 @@ pub(super) fn send_volume_orders(observed: &mut ObservedState, cx: &mut Context<
         }) {
             continue;
         }
-        let Some(session) = observed.fleet.session(node) else { continue };
+        let Some(session) = observed.fleet.supported_session(node) else { continue };
         volumes.order_number += 1;
         let version = TableVersion { epoch: observed.term, number: volumes.order_number };
         let orders = VolumeOrders { version, ..orders };

@@ -8,15 +8,12 @@ use swarm_model::{Task, Timestamp};
 use crate::observed::ObservedState;
 use crate::store::Store;
 
-/// The first state format whose agents report the successors of their volumes.
-const SUCCESSORS_FORMAT: u32 = 16;
-
 /// A task that its node has reported is never withheld, because the node would remove it.
 pub(super) fn is_withheld(task: &Task, observed: &ObservedState, store: &Store, now: Timestamp) -> bool {
     let is_new = |task: &Task| task.is_live() && observed.tasks.get(task.id).is_none();
     let expects_report = || {
         let facts = task.node.and_then(|node| observed.node_facts.get(&node));
-        facts.is_some_and(|it| it.supported_format >= Some(SUCCESSORS_FORMAT) && now < it.volumes_due_at)
+        facts.is_some_and(|it| now < it.volumes_due_at)
     };
     let waits = |task: &Task| {
         is_new(task)

@@ -44,8 +44,7 @@ impl<'a> CapacityCheck<'a> {
             return SpareCapacity::Enough;
         }
         let bound = self.store.bound_node(service, service.revision, task.slot);
-        let Some(request) = placement_request(self.store, service, service.revision, &self.ports, bound, &[])
-        else {
+        let Some(request) = placement_request(service, service.revision, &self.ports, bound, &[]) else {
             return SpareCapacity::Enough;
         };
         let is_current = is_equivalent(service, task.revision);

@@ -121,9 +121,7 @@ impl Planner {
     }
 
     pub(super) fn free_capacity(&mut self, observed: &ObservedState, store: &Store, now: Timestamp) {
-        if self.capacity_moves.is_active()
-            || store.state_format() < swarm_model::Cluster::MEMORY_PLACEMENT_FORMAT
-        {
+        if self.capacity_moves.is_active() {
             return;
         }
         let planned = self
@@ -193,13 +191,8 @@ impl Planner {
         now: Timestamp,
     ) -> Option<ActivePlan> {
         let Need { service, revision, since, replaced } = self.need_of(id, slot, store)?;
-        // An upgrade moves nothing, also not for a task that was already waiting.
-        if store.cluster()?.predates_memory_placement(since) {
-            return None;
-        }
         let ports = host_ports(service, revision);
         let request = placement_request(
-            store,
             service,
             revision,
             &ports,

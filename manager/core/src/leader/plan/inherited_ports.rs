@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use swarm_model::{Protocol, Route, SecondTry, Service, Task};
+use swarm_model::{Protocol, Route, Service, Task};
 
 use crate::dispatcher::{ingress_ports, moved_route_ports};
 use crate::observed::ObservedState;
@@ -68,7 +68,7 @@ impl<'a> PortInheritance<'a> {
     /// Returns the undeclared ports of the task that a new task replaces, or else those of all other replicas.
     pub fn expected_ports(&mut self, slot: u32, revision: u64) -> PortSet {
         let Self { service, store, observed, .. } = *self;
-        if store.state_format() < SecondTry::FORMAT || !store.has_undeclared_ports(service) {
+        if !store.has_undeclared_ports(service) {
             return PortSet::new();
         }
         let tasks = store.tasks_of_slot(service.id, slot);

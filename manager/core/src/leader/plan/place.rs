@@ -145,8 +145,7 @@ impl Planner {
                 }
             }
             let ports = host_ports(service, revision);
-            let Some(request) = placement_request(draft.store, service, revision, &ports, only, &tasks)
-            else {
+            let Some(request) = placement_request(service, revision, &ports, only, &tasks) else {
                 continue;
             };
             let plan = self.choose_nodes(spec, home, new_group, request, draft);

@@ -99,7 +99,7 @@ impl Planner {
             return None;
         }
         let ports = host_ports(service, service.revision);
-        let request = placement_request(store, service, service.revision, &ports, None, &[])?;
+        let request = placement_request(service, service.revision, &ports, None, &[])?;
         let node = self.state.scheduler.crowded_node(now, &request)?;
         // The replacement goes to the preferred node, not to the emptiest one.
         let count =

@@ -28,8 +28,6 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// A proxy's demand may arrive this much later than its traffic report for the same second.
 const DEMAND_DELAY: Duration = Duration::from_millis(500);
-/// Agents with an older state format report no demand.
-const DEMAND_FORMAT: u32 = 14;
 
 #[derive(Debug, Default)]
 pub(super) struct Sleepers {
@@ -100,8 +98,7 @@ impl Sleepers {
         let nodes = placement.nodes().filter(|node| observed.fleet.state(node.id) != NodeState::Down);
         let sessions: Vec<_> = nodes.map(|node| (node.id, observed.fleet.session(node.id))).collect();
         let reported_at = |(node, _): &(NodeId, _)| {
-            let reports_demand = observed.supported_format(*node) >= Some(DEMAND_FORMAT);
-            observed.traffic.current_report_time(*node, now).filter(|_| reports_demand)
+            observed.traffic.current_report_time(*node, now).filter(|_| observed.fleet.is_supported(*node))
         };
         let reported_until = sessions.iter().map(reported_at).min().flatten();
         if reported_until.is_none() || sessions != self.proxy_sessions {

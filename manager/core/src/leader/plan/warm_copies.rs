@@ -6,7 +6,7 @@
 
 use swarm_model::{
     Availability, Failover, MoveState, NodeId, NodeState, OnNodeLoss, Refresh, SnapshotVersion, Timestamp,
-    Volume, WarmGroup,
+    Volume,
 };
 
 use super::PlanDraft;
@@ -121,8 +121,7 @@ fn fail_over(
     let lost_at = from
         .filter(|it| store.node(*it).is_some())
         .map_or(now, |it| fleet.state_since(it).max(fleet.last_contact(it)));
-    let lost = (store.state_format() >= WarmGroup::FORMAT)
-        .then(|| Failover { from, at: now, lost_at, copied_at }.lost_writes());
+    let lost = Some(Failover { from, at: now, lost_at, copied_at }.lost_writes());
     group
         .volumes()
         .map(|it| Action::FailOverVolume { volume: it.name.clone(), to, lost_at, copied_at, lost })

@@ -5,7 +5,7 @@ use std::time::Duration;
 use swarm_model::{Downtime, DowntimeCause, NodeId, NodeLossTimeouts, NodeState, ShutdownNotice, Timestamp};
 
 use super::liveness::AGENT_OUTAGE_TIMEOUT;
-use super::{Fleet, Liveness, NodeLiveness};
+use super::{Fleet, Liveness, NodeLiveness, NodeVersion};
 
 /// How long after announcing a restart a node's last report still counts as current.
 const RESTART_GRACE: Duration = Duration::from_secs(10);
@@ -223,7 +223,11 @@ impl Fleet {
                          cluster requires; run swarmctl cluster doctor"
                             .to_owned()
                     }
-                    None if member.outdated => {
+                    None if member.version == NodeVersion::Unsupported => format!(
+                        "its swarmd is older than {}, so its tasks, published ports and routes are not updated; upgrade it",
+                        swarm_model::PREVIOUS_RELEASE
+                    ),
+                    None if member.version == NodeVersion::Outdated => {
                         "not accepting new tasks: this node runs an older swarmd than all other nodes; \
                          upgrade it"
                             .to_owned()

@@ -2,7 +2,29 @@
 
 use swarm_model::{NodeId, NodeState};
 
-use super::{Fleet, Liveness, NodeLiveness};
+use super::{Fleet, Liveness, NodeLiveness, SessionId};
+
+/// How a node's swarmd relates to the cluster's state format.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum NodeVersion {
+    Current,
+    /// The node missed the last upgrade. It gets no new tasks, because it would ignore their new options.
+    Outdated,
+    /// The node is older than the previous release. It keeps its containers, and receives no changes.
+    Unsupported,
+}
+
+impl NodeVersion {
+    pub fn of(node_format: u32, cluster_format: u32) -> Self {
+        if node_format < swarm_model::PREVIOUS_FORMAT {
+            Self::Unsupported
+        } else if node_format < cluster_format {
+            Self::Outdated
+        } else {
+            Self::Current
+        }
+    }
+}
 
 impl Fleet {
     /// Records the node's disk shortage. Returns whether a shortage started or ended.
@@ -14,10 +36,19 @@ impl Fleet {
         has_changed
     }
 
-    /// Records whether the node's swarmd is too old for the cluster. Returns whether the flag changed.
-    pub fn set_outdated(&mut self, node: NodeId, outdated: bool) -> bool {
+    /// Returns whether the version changed.
+    pub fn set_version(&mut self, node: NodeId, version: NodeVersion) -> bool {
         let Some(member) = self.members.get_mut(&node) else { return false };
-        std::mem::replace(&mut member.outdated, outdated) != outdated
+        std::mem::replace(&mut member.version, version) != version
+    }
+
+    pub fn is_supported(&self, node: NodeId) -> bool {
+        self.members.get(&node).is_none_or(|it| it.version != NodeVersion::Unsupported)
+    }
+
+    /// Returns the session through which the node gets its assignments, tables and orders.
+    pub fn supported_session(&self, node: NodeId) -> Option<SessionId> {
+        self.session(node).filter(|_| self.is_supported(node))
     }
 
     /// Records whether the node is unable to encrypt traffic. Returns whether the flag changed.

@@ -19,8 +19,6 @@ const SLOW_LINK_REPORT_DELAY: Duration = Duration::from_secs(10);
 pub(crate) struct Prober {
     pub node: NodeId,
     pub session: SessionId,
-    /// Whether the probing node reports failures. Older agents do not, so no response counts as a failure.
-    pub reports_failed_probes: bool,
 }
 
 /// The probing of one host, which stops at the first response. A round lasts until all probers have reported, so that
@@ -46,8 +44,8 @@ impl ProbeState {
             return false;
         }
         self.round_started_at = now;
-        self.pending_probers = probers.iter().copied().filter(|it| it.reports_failed_probes).collect();
-        self.has_failure_report = self.pending_probers.len() < probers.len();
+        self.pending_probers = probers.to_vec();
+        self.has_failure_report = false;
         true
     }
 
@@ -81,9 +79,10 @@ impl Fleet {
     fn as_prober(&self, node: NodeId, now: Timestamp) -> Option<Prober> {
         let member = self.members.get(&node).filter(|it| {
             it.liveness == Liveness::Responsive
+                && self.is_supported(node)
                 && now.since(it.last_contact) < it.timeouts(self.loss_policy).probe_delay()
         })?;
-        Some(Prober { node, session: member.session?, reports_failed_probes: member.reports_failed_probes })
+        Some(Prober { node, session: member.session? })
     }
 
     pub fn record_slow_link(&mut self, node: NodeId) {
@@ -99,12 +98,6 @@ impl Fleet {
                 && it.downtime.is_none()
                 && now.since(it.last_contact) >= SLOW_LINK_REPORT_DELAY.max(self.loss_policy.host)
         })
-    }
-
-    pub fn set_reports_failed_probes(&mut self, node: NodeId, reports: bool) {
-        if let Some(member) = self.members.get_mut(&node) {
-            member.reports_failed_probes = reports;
-        }
     }
 
     /// Starts a probe round, and returns whether the probes must be sent now. Without any prober, the probe is

@@ -12,8 +12,12 @@ const HEARTBEAT_MS: u64 = 500;
 const HEARTBEAT: Duration = Duration::from_millis(HEARTBEAT_MS);
 const SECOND: Duration = Duration::from_secs(1);
 
-const OLD_PROBER: Prober =
-    Prober { node: NodeId::from_u128(9), session: SessionId(9), reports_failed_probes: false };
+/// Runs a probe round in which the host does not respond.
+fn fail_probe(fleet: &mut Fleet, host: NodeId, now: Timestamp) {
+    let prober = Prober { node: NodeId::from_u128(9), session: SessionId(9) };
+    fleet.start_probe(host, &[prober], now);
+    fleet.record_probe_failure(host, prober.node);
+}
 
 fn at(millis: u64) -> Timestamp {
     Timestamp::from_micros(millis * 1_000)
@@ -44,7 +48,6 @@ impl TestCluster {
         for number in 1..=nodes {
             fleet.add(node(number), at(0), HEARTBEAT, Duration::ZERO);
             fleet.open_session(node(number), SessionId(number.into()), at(0), HEARTBEAT);
-            fleet.set_reports_failed_probes(node(number), true);
         }
         Self { fleet, nodes, ..Self::default() }
     }
@@ -74,8 +77,7 @@ impl TestCluster {
             let is_gone = |id: NodeId| self.dead_hosts.iter().any(|gone| node(*gone) == id);
             let answers = !is_gone(suspect);
             let comes = self.now + self.report_delay_ms + if answers { 0 } else { 200 };
-            let reporting =
-                probers.iter().filter(|it| (answers || it.reports_failed_probes) && !is_gone(it.node));
+            let reporting = probers.iter().filter(|it| !is_gone(it.node));
             self.reports.extend(reporting.map(|prober| (comes, suspect, prober.node, answers)));
         }
         for (_, host, prober, answers) in self.reports.extract_if(.., |report| report.0 <= self.now) {
@@ -281,9 +283,9 @@ fn a_node_with_a_long_interval_may_miss_three_heartbeats() {
         "it does not know the shorter interval yet"
     );
     assert_eq!(fleet.check_deadlines(at(3_000)).nodes_to_probe, [node(1)]);
-    fleet.start_probe(node(1), &[OLD_PROBER], at(3_000));
+    fail_probe(&mut fleet, node(1), at(3_000));
     assert_eq!(fleet.check_deadlines(at(5_999)).lost_nodes, []);
-    fleet.start_probe(node(1), &[OLD_PROBER], at(5_999));
+    fail_probe(&mut fleet, node(1), at(5_999));
     assert_eq!(fleet.check_deadlines(at(7_499)).lost_nodes.len(), 1);
 }
 
@@ -430,8 +432,11 @@ fn a_host_is_not_lost_when_no_prober_is_left() {
         for now in (0..10_000).step_by(50) {
             let found = fleet.check_deadlines(at(now));
             for suspect in found.nodes_to_probe {
-                let probers: &[_] = if !last_prober_died || now < 1_000 { &[OLD_PROBER] } else { &[] };
-                fleet.start_probe(suspect, probers, at(now));
+                if !last_prober_died || now < 1_000 {
+                    fail_probe(&mut fleet, suspect, at(now));
+                } else {
+                    fleet.start_probe(suspect, &[], at(now));
+                }
             }
             lost.extend(found.lost_nodes);
         }
@@ -526,15 +531,12 @@ fn hosts_are_not_lost_after_a_switch_outage_while_responses_are_in_transit() {
 }
 
 #[test]
-fn a_probe_does_not_wait_for_a_dead_or_non_reporting_prober() {
-    for reports in [true, false] {
-        let mut cluster = TestCluster::new(7);
-        (1..=7).for_each(|number| cluster.fleet.set_reports_failed_probes(node(number), reports));
-        cluster.run_to(1_000);
-        cluster.dead_hosts.extend([2, 3, 4]);
-        cluster.run_to(3_000);
-        assert_eq!(BTreeSet::from_iter(cluster.lost()), [2, 3, 4].into());
-    }
+fn a_probe_does_not_wait_for_a_dead_prober() {
+    let mut cluster = TestCluster::new(7);
+    cluster.run_to(1_000);
+    cluster.dead_hosts.extend([2, 3, 4]);
+    cluster.run_to(3_000);
+    assert_eq!(BTreeSet::from_iter(cluster.lost()), [2, 3, 4].into());
 }
 
 /// Regression test: the only probe round had waited for the prober, and dated from before both hosts returned.

@@ -73,11 +73,6 @@ impl<'a> MovePlanner<'a> {
                 single.name
             ));
         }
-        if self.store.state_format() < 13 {
-            return Err("a lost per-slot volume (one per replica) can be restored only after all nodes are \
-                 upgraded"
-                .to_owned());
-        }
         let from = service.data_node(slot).ok_or_else(|| {
             format!(
                 "cannot restore {name}.{slot} to another node: that is possible only if its data \
@@ -160,12 +155,6 @@ impl<'a> MovePlanner<'a> {
                 "cannot use --empty for volume {name}, because scheduled backups of the empty volume \
                  would replace the backups that contain its data; first run: swarmctl volume backup \
                  {name} --stop-schedule"
-            ));
-        }
-        if self.store.state_format() < 13 && self.store.may_be_mounted_on(from, name) {
-            return Err(format!(
-                "cannot restore: volume {name} may still be mounted on {hostname}; upgrade all nodes or \
-                 remove that node first"
             ));
         }
         Ok(())

@@ -4,37 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use swarm_model::{Cluster, DataOwner, Mount, NodeId, Service, ServiceId, ServiceSpec, Task, Timestamp};
+use swarm_model::{DataOwner, Mount, NodeId, Service, ServiceId, ServiceSpec, Task, Timestamp};
 
 use super::{ApplyError, EntryStamp, Result, StoreChange};
 use crate::store::{ServiceRecord, Store};
 
 impl Store {
-    pub fn supports_data_owners(&self) -> bool {
+    pub(super) fn supports_data_owners(&self) -> bool {
         self.state_format() >= 2
-    }
-
-    /// Raises the state format. If that enables data owners or volumes, records them for the existing services.
-    pub(super) fn raise_format(&mut self, stamp: EntryStamp, to: u32) -> Result {
-        let (had_owners, before) = (self.supports_data_owners(), self.state_format());
-        let changed = self.update_cluster(stamp, |cluster| {
-            cluster.format = cluster.format.max(to);
-            if (before + 1..=to).contains(&Cluster::MEMORY_PLACEMENT_FORMAT) {
-                cluster.memory_placement_since = Some(stamp.at);
-            }
-        })?;
-        if !had_owners {
-            let services: Vec<ServiceId> = self.service_ids().collect();
-            services.into_iter().for_each(|service| self.assign_data_owners(stamp.index, service));
-        }
-        if before < 3 && self.state_format() >= 3 {
-            self.register_mounted_volumes(stamp);
-        }
-        if before < self.state_format() && self.state_format() >= swarm_model::Stack::CLIENT_FORMATS_FORMAT {
-            self.record_client_formats(before);
-        }
-        self.record_kinds_where(|it| it.kind.is_none());
-        Ok(changed)
     }
 
     /// Makes `node` the owner of the slot's data after a task was placed there, if the service keeps data.

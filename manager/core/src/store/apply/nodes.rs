@@ -136,11 +136,6 @@ impl Store {
         if is_plain && is_unique { hostname.clone() } else { node.id.to_string() }
     }
 
-    /// Whether the state format records why a node is down.
-    pub fn supports_downtime(&self) -> bool {
-        self.state_format() >= 3
-    }
-
     /// Records or clears the node's downtime. Keeps the version, which tracks only operators' changes.
     pub(super) fn record_downtime(
         &mut self,

@@ -37,8 +37,7 @@ impl Store {
     /// After a restore from a backup, marks the volumes that may have failed over to a warm copy since. Returns the
     /// tasks that must stop, because the old owner would run them again on outdated data.
     pub fn mark_owners_unverified(&mut self) -> BTreeSet<TaskId> {
-        let copied =
-            self.volumes().filter(|it| self.state_format() >= 13 && it.active_copies().next().is_some());
+        let copied = self.volumes().filter(|it| it.active_copies().next().is_some());
         let copied: Vec<(String, Option<NodeId>)> =
             copied.map(|it| (it.name.clone(), it.owner.node)).collect();
         let mut writers = BTreeSet::new();
@@ -72,8 +71,7 @@ impl Store {
         for mut stack in self.stacks().cloned().collect::<Vec<_>>() {
             let Some(preview) = &mut Arc::make_mut(&mut stack).preview else { continue };
             preview.expires_at = preview.expires_at.max(now + Preview::TTL_AFTER_RECOVERY);
-            preview.restored =
-                preview.restored.or((self.state_format() >= 15).then_some(RestoredPreview::Live));
+            preview.restored = preview.restored.or(Some(RestoredPreview::Live));
             self.tables.stacks.put(stack);
         }
     }

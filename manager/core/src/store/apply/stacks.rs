@@ -112,20 +112,16 @@ impl Store {
     fn record_revision_outcomes(&mut self, name: &str, next: &StackStatus) {
         let Some(before) = self.stack(name).cloned() else { return };
         let mut stack = Stack::clone(&before);
-        for (&number, revision) in stack.revisions.iter_mut().filter(|(_, it)| it.outcome.is_none()) {
+        super::migrations::infer_history(&mut stack);
+        if let Some(revision) = stack.revisions.get_mut(&before.revision).filter(|it| it.outcome.is_none()) {
             let revision = Arc::make_mut(revision);
-            revision.outcome = if number != before.revision {
-                before.outcome(number)
-            } else if next.state == StackState::RollingBack {
+            revision.outcome = if next.state == StackState::RollingBack {
                 Some(RevisionOutcome::Failed { reason: next.message.clone() })
             } else {
                 let mut services = revision.services.keys().filter_map(|name| self.service_by_name(name));
                 let during_canary = services.any(|service| service.canary_step().is_some());
-                before.outcome(number).or(Some(RevisionOutcome::Superseded { during_canary }))
+                before.outcome(before.revision).or(Some(RevisionOutcome::Superseded { during_canary }))
             };
-            if before.is_automatic_rollback(number) {
-                revision.by = None;
-            }
         }
         self.tables.stacks.put(Arc::new(stack));
     }
@@ -174,18 +170,6 @@ impl Store {
         }
         if let Some(stack) = self.tables.stacks.get_mut(&name.to_owned()) {
             Arc::make_mut(stack).revisions.insert(number, Arc::new(revision));
-        }
-    }
-
-    /// Records that the release of `format`, from which the cluster was upgraded, deployed all services so far.
-    pub(super) fn record_client_formats(&mut self, format: u32) {
-        for name in self.stacks().map(|stack| stack.name.clone()).collect::<Vec<_>>() {
-            let Some(stack) = self.tables.stacks.get_mut(&name) else { continue };
-            for revision in Arc::make_mut(stack).revisions.values_mut().map(Arc::make_mut) {
-                for service in revision.services.keys() {
-                    revision.client_formats.entry(service.clone()).or_insert(format);
-                }
-            }
         }
     }
 

@@ -12,7 +12,7 @@ use super::{ApplyError, EntryStamp, Result, StoreChange};
 use crate::store::{Store, VolumeAccessKind};
 
 impl Store {
-    pub fn supports_volumes(&self) -> bool {
+    fn supports_volumes(&self) -> bool {
         self.state_format() >= 3
     }
 

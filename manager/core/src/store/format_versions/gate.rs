@@ -19,18 +19,32 @@ pub(crate) trait FormatGated {
 /// The target state format, and the features that were removed because that format does not support them.
 pub(crate) struct FormatGate {
     format: u32,
-    stripped_features: Vec<GatedFeature>,
+    pub(super) stripped_features: Vec<GatedFeature>,
     /// Whether an unsupported part cannot be removed by itself, so that the whole action must be omitted.
-    pub(super) omit_action: bool,
+    omit_action: bool,
 }
 
 /// Removes the parts that `format` does not support, and returns the features that were removed.
 pub(crate) fn strip_unsupported(value: &mut impl FormatGated, format: u32) -> Vec<GatedFeature> {
-    let mut gate = FormatGate { format, stripped_features: Vec::new(), omit_action: false };
+    let mut gate = FormatGate::new(format);
     value.strip_unsupported(&mut gate);
     gate.stripped_features
 }
 
+impl FormatGate {
+    pub(super) fn new(format: u32) -> Self {
+        Self { format, stripped_features: Vec::new(), omit_action: false }
+    }
+
+    /// Strips an action, and returns whether the rest of it can be kept.
+    pub(super) fn retains(&mut self, action: &mut impl FormatGated) -> bool {
+        self.omit_action = false;
+        action.strip_unsupported(self);
+        !self.omit_action
+    }
+}
+
+#[allow(dead_code, reason = "only `#[since]` marks call these, and a format may have none")]
 impl FormatGate {
     pub(super) fn check_field<T: FormatGated + Default + PartialEq>(
         &mut self,

@@ -1,61 +1,55 @@
-//! Tests that gated fields and actions are removed for older formats.
-
-use std::sync::Arc;
+//! Tests the gate on example types, so that the tests do not depend on what the newest format adds.
 
 use super::*;
-use crate::store::tests::spec;
 
-fn payload(actions: Vec<Action>) -> Payload {
-    Payload { at: Timestamp::ZERO, by: None, actions }
+#[derive(Debug, Clone, PartialEq)]
+struct Options {
+    old: u32,
+    new: Option<u32>,
+    hint: u32,
+    name: String,
 }
 
-fn names(payload: &mut Payload, format: u32) -> Vec<&'static str> {
-    strip_unsupported(payload, format).into_iter().map(|feature| feature.name).collect()
+#[derive(Debug, Clone, PartialEq)]
+enum Change {
+    Set(Options),
+    Reset,
 }
 
-#[test]
-fn gated_field_is_stripped_and_the_rest_is_kept() {
-    let mut new = spec("web");
-    new.task.limits.disk_bytes = Some(1 << 30);
-    new.on_node_loss = Some(OnNodeLoss::Wait);
-    let update = |spec: &ServiceSpec| {
-        let spec = Arc::new(spec.clone());
-        let service = ServiceId::from_u128(1);
-        let update = ServiceUpdate { service, base: 1, spec, revision: 2, ports: Vec::new(), update: None };
-        payload(vec![Action::UpdateService(Box::new(update))])
-    };
-    let mut value = update(&new);
-    assert_eq!(names(&mut value, swarm_model::STATE_FORMAT), [""; 0]);
-    assert_eq!(value, update(&new));
-    assert_eq!(names(&mut value, 2), ["--limit-disk"]);
-    new.task.limits.disk_bytes = None;
-    assert_eq!(value, update(&new));
-    assert_eq!(names(&mut value, 0), ["--on-node-loss"]);
-    assert_eq!(value, update(&spec("web")));
+fn has_dot(name: &str) -> bool {
+    name.contains('.')
 }
 
-#[test]
-fn action_with_a_gated_volume_name_is_omitted() {
-    let create =
-        |name: &str| Action::CreateVolume(Box::new(Volume::new(name.to_owned(), VolumeScope::Single)));
-    let mut value = payload(vec![create("shop.db"), create("db")]);
-    assert_eq!(names(&mut value, 8), ["a dot in a volume's name"]);
-    assert_eq!(value, payload(vec![create("db")]));
-    let mounting = |volume: &str| {
-        let kind = MountKind::volume(volume.to_owned());
-        let mut spec = spec("web");
-        spec.task.container.mounts = vec![Mount { kind, target: "/data".to_owned(), read_only: false }];
-        unsupported_feature(&spec, 8)
-    };
-    assert_eq!(mounting("shop.db"), Some("a dot in a volume's name"));
-    assert_eq!((mounting("db"), mounting("db-{{.Task.Slot}}")), (None, None));
+structs! {
+    Options { old, #[since(17, "--new")] new, #[since(17, "")] hint, #[since(17, "a dot", has_dot)] name }
+}
+enums! {
+    Change { Set(options), #[since(17, "reset")] Reset }
+}
+
+fn set(new: Option<u32>, hint: u32, name: &str) -> Change {
+    Change::Set(Options { old: 1, new, hint, name: name.to_owned() })
+}
+
+/// Returns what remains of the change in `format`, and the names of the removed features.
+fn strip(mut change: Change, format: u32) -> (Option<Change>, Vec<&'static str>) {
+    let mut gate = FormatGate::new(format);
+    let is_kept = gate.retains(&mut change);
+    let names = gate.stripped_features.iter().map(|it| it.name).collect();
+    (is_kept.then_some(change), names)
 }
 
 #[test]
-fn gated_action_is_omitted() {
-    let (service, from) = (ServiceId::from_u128(1), NodeId::from_u128(2));
-    let supported = Action::RemoveService { service };
-    let mut value = payload(vec![Action::AbandonData { service, slot: 1, from }, supported.clone()]);
-    assert_eq!(names(&mut value, 1), ["service relocate"]);
-    assert_eq!(value, payload(vec![supported]));
+fn only_the_older_format_loses_new_fields_values_and_variants() {
+    let plain = || Some(set(None, 0, "a"));
+    for (change, remainder, names) in [
+        (set(None, 0, "a"), plain(), vec![]),
+        (set(Some(2), 0, "a"), plain(), vec!["--new"]),
+        (set(None, 3, "a"), plain(), vec![]),
+        (set(None, 0, "a.b"), None, vec!["a dot"]),
+        (Change::Reset, None, vec!["reset"]),
+    ] {
+        assert_eq!(strip(change.clone(), 17), (Some(change.clone()), vec![]));
+        assert_eq!(strip(change, 16), (remainder, names));
+    }
 }

@@ -132,7 +132,7 @@ impl LeaderView<'_> {
             let hosts = last_joined(self.observed.volumes.nodes_with_volume(&volume).collect());
             if let Some(host) = hosts.first() {
                 has_holders = true;
-                if self.store.state_format() >= 13 && self.store.single_node_volumes(spec).next().is_none() {
+                if self.store.single_node_volumes(spec).next().is_none() {
                     let adopt = format!("swarmctl volume move --adopt {volume} {host}");
                     let purpose = format!("to use the copy on {host}");
                     reason = reason.suggest_with_caution(purpose, adopt, COPY_LOSS_WARNING);

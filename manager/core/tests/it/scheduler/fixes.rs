@@ -157,7 +157,6 @@ impl RandomCluster {
             required_node: None,
             is_global: false,
             starts_first: true,
-            ignores_memory_limit: false,
             tasks: &tasks,
         };
         let plan = self.scheduler.place_tasks(Timestamp::ZERO, &request);

@@ -413,7 +413,6 @@ impl TaskShape {
             required_node: self.only.map(node_id),
             is_global: false,
             starts_first: true,
-            ignores_memory_limit: false,
             tasks,
             generic_resources: gpus(self.memory),
         }

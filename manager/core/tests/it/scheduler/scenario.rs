@@ -299,7 +299,6 @@ impl CommandArgs {
             required_node: self.data_node.as_ref().map(|node| nodes[node]),
             is_global: false,
             starts_first: true,
-            ignores_memory_limit: false,
             tasks,
             generic_resources: &self.generic_need,
         }

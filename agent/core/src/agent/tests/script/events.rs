@@ -40,11 +40,8 @@ pub(super) fn parse_event(session: SessionId, words: &[&str]) -> Event {
             blocking_tasks: waits_for.iter().map(ToString::to_string).collect(),
             data_slots: Vec::new(),
         })),
-        ["heartbeat"] => message(ManagerMessage::Heartbeat { heartbeat_ms: 0, ipv6: false }),
-        ["heartbeat", "all-upgraded"] => message(ManagerMessage::Heartbeat { heartbeat_ms: 0, ipv6: true }),
-        ["heartbeat", millis] => {
-            message(ManagerMessage::Heartbeat { heartbeat_ms: millis.parse().unwrap(), ipv6: false })
-        }
+        ["heartbeat"] => message(ManagerMessage::Heartbeat { heartbeat_ms: 0 }),
+        ["heartbeat", millis] => message(ManagerMessage::Heartbeat { heartbeat_ms: millis.parse().unwrap() }),
         ["files", to, content] => message(files(None, to, content)),
         ["files", from, to, content] => message(files(Some(from), to, content)),
         ["backends", from, to, nodes @ ..] => message(super::messages::backends(from, to, nodes)),

@@ -13,17 +13,8 @@ type Deliveries = BTreeMap<String, Delivery>;
 impl DeploymentBuilder<'_, '_> {
     /// Returns the client's uploads that belong to the new revision.
     pub fn record_uploads(&mut self, mut uploads: Deliveries) -> Deliveries {
-        uploads.retain(|_, it| it.rollback == 0 && self.store.state_format() >= Delivery::FORMAT);
+        uploads.retain(|_, it| it.rollback == 0);
         self.add_deliveries(uploads)
-    }
-
-    /// An older client takes its last upload for the volume's content, and does not send those files again.
-    pub fn check_knows_rollbacks(&mut self, volumes: &[String], client_format: Option<u32>) {
-        let is_rolled_back =
-            |name: &&String| self.store.volume(name).is_some_and(|it| it.file_rollback.is_some());
-        for name in volumes.iter().filter(is_rolled_back).filter(|_| client_format < Some(Delivery::FORMAT)) {
-            self.warnings.push(format!("the files of volume {name} were rolled back, and this swarmctl may not upload them again; upgrade it"));
-        }
     }
 
     /// Orders back the files that the revisions after `to` have replaced.

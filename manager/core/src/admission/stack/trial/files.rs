@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use swarm_model::{FileKey, FileObject, ServiceSpec, Stack};
+use swarm_model::{FileKey, FileObject, ServiceSpec};
 
 use super::DeploymentBuilder;
 use crate::admission::CommandSubject;
@@ -146,9 +146,7 @@ impl DeploymentBuilder<'_, '_> {
             return current;
         }
         self.warn_of_lost_rotation(existing);
-        if self.store.state_format() >= Stack::HISTORY_FORMAT {
-            self.report_version_change(existing, version);
-        }
+        self.report_version_change(existing, version);
         version
     }
 

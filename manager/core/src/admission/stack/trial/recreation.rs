@@ -113,8 +113,7 @@ impl DeploymentBuilder<'_, '_> {
             && mode.slot_count() > current.spec.mode.slot_count()
             && self.needs_new_tasks(current, &ServiceSpec { stopped: current.spec.stopped, ..wanted.clone() })
         {
-            let is_supported = self.store.state_format() >= swarm_model::Adoption::FORMAT;
-            if wanted.labels.has_containers() && is_supported && self.is_up(current) {
+            if wanted.labels.has_containers() && self.is_up(current) {
                 let mut mixed = wanted.clone();
                 mixed.labels.set_kept_revision(Some(current.revision));
                 return Ok(Arc::new(mixed));

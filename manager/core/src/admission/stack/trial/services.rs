@@ -98,7 +98,6 @@ impl DeploymentBuilder<'_, '_> {
         let mut spec = Arc::new(spec);
         self.with_admission(|admission| admission.pin_file_versions(&mut spec))?;
         self.with_admission(|admission| admission.choose_docker_api(&mut spec));
-        let mut spec = self.keep_earlier_translation(spec);
         if !self.is_rollback {
             self.warnings.extend(self.store.apply_platform(Arc::make_mut(&mut spec)));
         }
