@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use swarm_model::{
-    FallbackFile, FallbackFiles, OperatorRole, Volume, VolumeHostPath, VolumeScope, single_quote,
+    FallbackFile, FallbackFiles, OperatorRole, Volume, VolumeHostPath, VolumeScope, shell_quote,
 };
 
 use super::{Admission, AdmissionDecision, AdmittedCommand, Command, CommandSubject};
@@ -113,7 +113,7 @@ impl Admission<'_> {
                     "cannot back a volume with {path}: deployers such as {} could no longer deploy its \
                      services. First allow the path: swarmctl cluster update --bind-path-add {}",
                     deployer.name,
-                    single_quote(path)
+                    shell_quote(path)
                 )))
             }
             Some(_) | None => Ok(()),
@@ -160,7 +160,7 @@ impl Admission<'_> {
                      bind mount does. An admin can allow the path for deployers: swarmctl cluster update \
                      --bind-path-add {}",
                     directory.path,
-                    single_quote(&directory.path)
+                    shell_quote(&directory.path)
                 )))
             }
             _ => Ok(()),

@@ -138,7 +138,7 @@ impl PollSchedule {
     /// Immediate renewals back off, so that a CA whose windows are always in the past causes no loop of orders.
     fn after(previous: Option<&Self>, wait: Duration, is_due: bool, now: Timestamp) -> Self {
         let immediate_renewals = if is_due { previous.map_or(0, |it| it.immediate_renewals) + 1 } else { 0 };
-        let backoff = MIN_POLL_INTERVAL.saturating_mul(2_u32.saturating_pow(immediate_renewals));
+        let backoff = swarm_model::backoff(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL, immediate_renewals);
         Self { next_at: now + wait.max(backoff).min(MAX_POLL_INTERVAL), immediate_renewals }
     }
 }

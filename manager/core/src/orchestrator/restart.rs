@@ -173,8 +173,7 @@ fn backoff_delay(base: Duration, doublings: u32, task: TaskId) -> Duration {
     let doubled = if doublings == 0 {
         base
     } else {
-        let factor = 1u32.checked_shl(doublings).unwrap_or(u32::MAX);
-        base.max(MIN_BACKOFF).saturating_mul(factor).min(MAX_BACKOFF.max(base))
+        swarm_model::backoff(base.max(MIN_BACKOFF), MAX_BACKOFF.max(base), doublings)
     };
     doubled + doubled / JITTER_DIVISOR * (jitter_hash(task) % 1000) / 1000
 }

@@ -68,7 +68,7 @@ struct Rejection {
 }
 
 fn backoff(earlier_failures: u32) -> Duration {
-    MIN_BACKOFF.saturating_mul(2_u32.saturating_pow(earlier_failures)).min(MAX_BACKOFF)
+    swarm_model::backoff(MIN_BACKOFF, MAX_BACKOFF, earlier_failures)
 }
 
 impl Outbox {
