@@ -171,7 +171,7 @@ impl Scanner<'_> {
                 let pattern = self.expand_until(Some('}'), true)?.text;
                 self.expander.budget.charge_search(value.len(), pattern.len())?;
                 let cut = if side == '#' { remove_prefix } else { remove_suffix };
-                Ok(cut(value, &pattern, longest))
+                cut(value, &pattern, longest)
             }
             Some('/') if !colon => {
                 let all = self.input.next_if_eq(&'/').is_some();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use swarm_text::units::{Notation, format_duration};
+use swarm_text::units::{Notation, format_duration, parse_nanos};
 
 use crate::flags::Flags;
 use crate::parse::parse_json_list;
@@ -81,33 +81,12 @@ impl Healthcheck {
     }
 }
 
-const DURATION_UNITS: [(&str, u64); 7] = [
-    ("ns", 1),
-    ("us", 1_000),
-    ("µs", 1_000),
-    ("ms", 1_000_000),
-    ("s", 1_000_000_000),
-    ("m", 60_000_000_000),
-    ("h", 3_600_000_000_000),
-];
-
-/// Parses a Go duration, e.g. `1m30s` or `1.5s`, into nanoseconds.
+/// Parses a duration into nanoseconds.
 fn parse_duration(flag: &str, text: &str) -> Result<i64, String> {
-    let invalid = || format!("invalid --{flag} {text:?}: must be a duration, e.g. 30s or 1m30s");
-    let (mut total, mut rest) = (0_u64, text);
-    while !rest.is_empty() && text != "0" {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or_else(invalid)?;
-        let (number, after) = rest.split_at(digits);
-        let end = after.find(|c: char| c.is_ascii_digit()).unwrap_or(after.len());
-        let unit = DURATION_UNITS.iter().find(|(name, _)| *name == &after[..end]).ok_or_else(invalid)?.1;
-        let value = number.parse::<f64>().map_err(|_| invalid())? * unit as f64;
-        total = total.checked_add(value as u64).ok_or_else(invalid)?;
-        rest = &after[end..];
-    }
-    match i64::try_from(total) {
-        Ok(1..1_000_000) => Err(format!("--{flag} must be at least 1ms")),
-        Ok(total) if !text.is_empty() => Ok(total),
-        _ => Err(invalid()),
+    match parse_nanos(text) {
+        Some(1..1_000_000) => Err(format!("--{flag} must be at least 1ms")),
+        Some(nanos @ 0..) => Ok(nanos),
+        _ => Err(format!("invalid --{flag} {text:?}: must be a duration, e.g. 30s or 1m30s")),
     }
 }
 

@@ -3,13 +3,16 @@
 use crate::parse::MAX_TEXT_BYTES;
 use crate::{Error, Pattern};
 
+/// Each rule with a wildcard takes a few kilobytes of memory.
+const MAX_WILDCARD_RULES: usize = 10_000;
+
 /// A list of ignore rules. The last matching rule wins, and a rule for a directory also applies to its contents.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default)]
 pub struct Ignore {
     rules: Vec<Rule>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 struct Rule {
     /// Whether the rule starts with `!` and re-includes matching paths.
     is_exception: bool,
@@ -38,6 +41,7 @@ impl Ignore {
         let lines = lines.map(|(text, line)| (text.trim(), line)).filter(|(text, _)| !text.is_empty());
         // Patterns that point above the context directory can never match.
         let lines = lines.filter(|(text, _)| !text.trim_start_matches('!').trim_start().starts_with("../"));
+        let mut wildcard_rules = 0;
         let rules = lines.map(|(text, line)| {
             let (is_exception, pattern) =
                 text.strip_prefix('!').map_or((false, text), |pattern| (true, pattern.trim()));
@@ -46,6 +50,13 @@ impl Ignore {
                 return Err(Error { line, reason });
             }
             let pattern = Pattern::new(pattern).map_err(|error| Error { line, ..error })?;
+            wildcard_rules += usize::from(pattern.literal().is_none());
+            if wildcard_rules > MAX_WILDCARD_RULES {
+                return Err(Error {
+                    line,
+                    reason: format!("more than {MAX_WILDCARD_RULES} patterns have wildcards"),
+                });
+            }
             Ok(Rule { is_exception, pattern })
         });
         Ok(Self { rules: rules.collect::<Result<_, _>>()? })
@@ -105,5 +116,6 @@ mod tests {
         let error = Ignore::parse("a\n\n!\n").unwrap_err();
         assert_eq!((error.line, error.reason.contains("illegal exclusion pattern")), (3, true));
         assert_eq!(Ignore::parse("[\n").unwrap_err().line, 1);
+        assert_eq!(Ignore::parse(&"a\n*\n".repeat(MAX_WILDCARD_RULES + 1)).unwrap_err().line, 20_002);
     }
 }

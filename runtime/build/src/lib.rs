@@ -36,7 +36,6 @@ mod stop_signal;
 mod cache_key;
 
 // Path patterns.
-mod glob;
 mod ignore;
 mod path;
 mod path_pattern;

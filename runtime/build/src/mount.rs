@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use swarm_text::units::parse_size;
+
 use crate::CopyFrom;
 use crate::expand::Expander;
 use crate::flags::parse_bool;
@@ -121,7 +123,9 @@ pub(crate) fn parse_mount(
         }
         "cache" => vec![(parse_cache(&mut options, from, &absolute)?, absolute, false)],
         "tmpfs" => {
-            let size_bytes = options.take_text("size").map(|size| parse_size(&size)).transpose()?;
+            let invalid = |size| format!("invalid value for size: {size}; use e.g. 128m or 1g");
+            let size = options.take_text("size");
+            let size_bytes = size.map(|size| parse_size(&size).ok_or_else(|| invalid(size))).transpose()?;
             vec![(MountKind::Tmpfs { size_bytes }, absolute, false)]
         }
         "secret" => parse_secret(&mut options, target.map(|_| absolute))?,
@@ -264,17 +268,4 @@ impl MountOptions {
         };
         value.map(number).transpose()
     }
-}
-
-/// Parses a size such as `128m`, `1.5g` or a plain number of bytes.
-fn parse_size(text: &str) -> Result<u64, String> {
-    let lower = text.to_ascii_lowercase();
-    let number = lower.trim_end_matches('b').trim_end_matches('i');
-    let (number, power) = match number.chars().next_back().and_then(|unit| "kmgt".find(unit)) {
-        Some(unit) => (&number[..number.len() - 1], unit + 1),
-        None => (number, 0),
-    };
-    let value = number.trim().parse::<f64>().ok().filter(|value| *value >= 0.0);
-    let value = value.ok_or_else(|| format!("invalid value for size: {text}; use e.g. 128m or 1g"))?;
-    Ok((value * 1024_f64.powi(power as i32)) as u64)
 }

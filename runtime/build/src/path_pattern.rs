@@ -1,22 +1,26 @@
 //! Path patterns, as used in `.dockerignore`, `--exclude` and the sources of `COPY`.
+//!
+//! As in Docker, a pattern becomes a regular expression. `globset` reads `?`, `**` and character classes differently.
 
 use std::iter::Peekable;
 use std::str::Chars;
 
-use crate::Error;
-use crate::glob::{GlobMatcher, Token};
-use crate::path;
+use regex_lite::Regex;
+
+use crate::{Error, path};
 
 /// The length limit of a pattern, which exceeds any path that Linux accepts.
 const MAX_PATTERN_BYTES: usize = 4096;
 
 /// A path pattern. `*`, `?` and `[a-z]` match within a name, and `**` matches any number of directories. Patterns are
 /// anchored at the root: `a` does not match `b/a`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Pattern {
-    tokens: Vec<Token>,
-    /// The only matching path, if the pattern has no wildcards.
-    literal: Option<String>,
+#[derive(Debug, Clone)]
+pub struct Pattern(Matcher);
+
+#[derive(Debug, Clone)]
+enum Matcher {
+    Literal(String),
+    Wildcards { whole: Regex, path_or_parent: Regex, start: Regex },
 }
 
 impl Pattern {
@@ -36,111 +40,102 @@ impl Pattern {
         if pattern.len() > MAX_PATTERN_BYTES {
             return Err(invalid("the pattern is too long"));
         }
-        let clean = path::relative(pattern);
-        let tokens = tokenize(&clean, directories).map_err(invalid)?;
-        let characters = tokens.iter().map(|token| match token {
-            Token::Character(c) => Some(*c),
-            _ => None,
-        });
-        let literal: Option<String> = characters.collect();
+        let (parts, literal) = translate(&path::relative(pattern), directories).map_err(invalid)?;
         // Escapes can produce the components "", "." and "..". No file has such a name, and ".." would open the parent.
         let is_name = |name: &str| !matches!(name, "" | "." | "..");
-        let literal = literal.filter(|path| path.is_empty() || path.split('/').all(is_name));
-        Ok(Self { literal, tokens })
+        if let Some(path) = literal.filter(|path| path.is_empty() || path.split('/').all(is_name)) {
+            return Ok(Self(Matcher::Literal(path)));
+        }
+        let compile =
+            |body: String| Regex::new(&format!("(?s)^{body}")).map_err(|it| invalid(&it.to_string()));
+        Ok(Self(Matcher::Wildcards {
+            whole: compile(parts.concat() + "$")?,
+            path_or_parent: compile(parts.concat() + "(?:/|$)")?,
+            start: compile(parts.iter().map(|part| format!("(?:{part}|$)")).collect::<String>() + "$")?,
+        }))
     }
 
     /// Returns the only matching path, if the pattern has no wildcards.
     pub fn literal(&self) -> Option<&str> {
-        self.literal.as_deref()
+        if let Matcher::Literal(path) = &self.0 { Some(path) } else { None }
     }
 
     pub fn matches(&self, path: &str) -> bool {
-        let path = path.trim_matches('/');
-        if let Some(literal) = &self.literal {
-            return literal == path;
+        match &self.0 {
+            Matcher::Literal(literal) => literal == path.trim_matches('/'),
+            Matcher::Wildcards { whole, .. } => whole.is_match(path.trim_matches('/')),
         }
-        let mut matching = GlobMatcher::new(&self.tokens);
-        path.chars().all(|c| {
-            matching.advance(c);
-            matching.can_match()
-        }) && matching.is_match()
     }
 
     pub(crate) fn matches_path_or_parent(&self, path: &str) -> bool {
         let path = path.trim_matches('/');
-        if let Some(literal) = &self.literal {
-            return path
-                .strip_prefix(literal.as_str())
-                .is_some_and(|below| below.is_empty() || below.starts_with('/'));
+        match &self.0 {
+            Matcher::Literal(literal) => path == literal || is_below(path, literal),
+            Matcher::Wildcards { path_or_parent, .. } => path_or_parent.is_match(path),
         }
-        let mut matching = GlobMatcher::new(&self.tokens);
-        for c in path.chars() {
-            if c == '/' && matching.is_match() {
-                return true;
-            }
-            matching.advance(c);
-            if !matching.can_match() {
-                return false;
-            }
-        }
-        matching.is_match()
     }
 
     pub(crate) fn may_match_below(&self, directory: &str) -> bool {
-        let mut matching = GlobMatcher::new(&self.tokens);
-        directory.trim_matches('/').chars().chain(['/']).for_each(|c| matching.advance(c));
-        matching.can_match()
+        let directory = directory.trim_matches('/');
+        match &self.0 {
+            Matcher::Literal(literal) => is_below(literal, directory),
+            Matcher::Wildcards { start, .. } => start.is_match(&format!("{directory}/")),
+        }
     }
 }
 
-fn tokenize(pattern: &str, directories: bool) -> Result<Vec<Token>, &'static str> {
-    let mut tokens = Vec::new();
+fn is_below(path: &str, directory: &str) -> bool {
+    path.strip_prefix(directory).is_some_and(|rest| rest.starts_with('/'))
+}
+
+/// Returns a regular expression for each element of the pattern, and the pattern's text if it has no wildcards.
+fn translate(pattern: &str, directories: bool) -> Result<(Vec<String>, Option<String>), &'static str> {
+    let (mut parts, mut literal) = (Vec::new(), Some(String::new()));
     let mut rest = pattern.chars().peekable();
     while let Some(c) = rest.next() {
-        match c {
-            '*' if rest.next_if_eq(&'*').is_none() => {
-                tokens.push(Token::AnySequence { matches_slash: false })
-            }
-            '*' if !directories => tokens.push(Token::AnySequence { matches_slash: false }),
+        literal = literal.filter(|_| !"*?[".contains(c));
+        parts.push(match c {
+            '*' if rest.next_if_eq(&'*').is_none() || !directories => "[^/]*".to_owned(),
             '*' => {
                 let slash = rest.next_if_eq(&'/').is_some();
                 // In Docker, `**file` also matches the end of a longer name, but only if there are no other wildcards.
-                let suffix = tokens.is_empty() && !slash && !rest.clone().any(|c| "*?[\\".contains(c));
-                let whole = rest.peek().is_none() || suffix;
-                let any = Token::AnySequence { matches_slash: true };
-                tokens.extend(if whole {
-                    vec![any]
-                } else {
-                    vec![Token::Optional, any, Token::Character('/')]
-                });
+                let suffix = parts.is_empty() && !slash && !rest.clone().any(|c| "*?[\\".contains(c));
+                if rest.peek().is_none() || suffix { ".*" } else { "(?:.*/)?" }.to_owned()
             }
-            '?' => tokens.push(Token::AnyChar { matches_slash: false }),
-            '[' => tokens.push(parse_class(&mut rest)?),
-            '\\' => {
-                tokens.push(Token::Character(rest.next().ok_or("the pattern ends with an unescaped \\")?))
+            '?' => "[^/]".to_owned(),
+            '[' => parse_class(&mut rest)?,
+            _ => {
+                let c =
+                    if c == '\\' { rest.next().ok_or("the pattern ends with an unescaped \\")? } else { c };
+                literal.iter_mut().for_each(|text| text.push(c));
+                escape(c)
             }
-            _ => tokens.push(Token::Character(c)),
-        }
+        });
     }
-    Ok(tokens)
+    Ok((parts, literal))
+}
+
+/// Returns the regular expression for a character, which is also valid in a class.
+pub(crate) fn escape(c: char) -> String {
+    format!(r"\x{{{:x}}}", u32::from(c))
 }
 
 /// Parses the character class that follows a `[`.
-fn parse_class(rest: &mut Peekable<Chars>) -> Result<Token, &'static str> {
+fn parse_class(rest: &mut Peekable<Chars>) -> Result<String, &'static str> {
     const INVALID_CLASS: &str = "unclosed or empty character class; use \\[ for a literal [";
     let character = |rest: &mut Peekable<Chars>| match rest.next() {
         Some('\\') => rest.next().ok_or(INVALID_CLASS),
         Some(c) if c != '-' && c != ']' => Ok(c),
         _ => Err(INVALID_CLASS),
     };
-    let negated = rest.next_if_eq(&'^').is_some();
-    let mut ranges = Vec::new();
+    let negation = rest.next_if_eq(&'^').map_or("", |_| "^");
+    let mut ranges = String::new();
     while ranges.is_empty() || rest.next_if_eq(&']').is_none() {
         let low = character(rest)?;
         let high = if rest.next_if_eq(&'-').is_some() { character(rest)? } else { low };
-        ranges.push((low, high));
+        ranges += &format!("{}-{}", escape(low), escape(high));
     }
-    Ok(Token::Class { negated, ranges })
+    Ok(format!("[{negation}{ranges}]"))
 }
 
 #[cfg(test)]
@@ -192,5 +187,36 @@ mod tests {
     fn many_stars_do_not_cause_exponential_backtracking() {
         let pattern = Pattern::new(&"*a".repeat(2000)).unwrap();
         assert!(!pattern.matches(&"a".repeat(1999)));
+    }
+
+    #[test]
+    fn only_the_wildcards_of_docker_are_special() {
+        check("caf?", &["café", "caf\n"], &["caf", "caf/"]);
+        check("{a,b}*", &["{a,b}c"], &["ac"]);
+        check("(a|b)+.$*", &["(a|b)+.$"], &["a", "(a|b)+x$"]);
+        check("[!a]", &["!", "a"], &["b"]);
+        check(r"[\]ä-ö&&]", &["]", "é", "&"], &["a"]);
+        check("**.log", &["a.log", "a/b.log"], &["a.logs"]);
+        check("a**b", &["ab", "ax/b"], &["axb"]);
+    }
+
+    #[test]
+    fn a_directory_is_searched_only_if_it_can_hold_a_match() {
+        for (pattern, directory, expected) in [
+            ("a/b", "a", true),
+            ("ab/c", "a", false),
+            ("a/b", "a/b", false),
+            ("*/b/*.txt", "a/b", true),
+            ("*/b/*.txt", "a/bb", false),
+            ("*/b/*.txt", "a/b/c", false),
+            ("a/**/z", "a/b/c", true),
+            ("a/**/z", "b", false),
+        ] {
+            assert_eq!(
+                Pattern::new(pattern).unwrap().may_match_below(directory),
+                expected,
+                "{pattern} {directory}"
+            );
+        }
     }
 }

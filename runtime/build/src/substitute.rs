@@ -1,19 +1,16 @@
-//! Implements `${NAME#PATTERN}`, `${NAME%PATTERN}` and `${NAME/PATTERN/TEXT}`.
+//! Implements `${NAME#PATTERN}`, `${NAME%PATTERN}` and `${NAME/PATTERN/TEXT}`, with regular expressions as BuildKit does.
+
+use regex_lite::Regex;
 
 use crate::budget::ExpansionBudget;
-use crate::glob::{GlobMatcher, Token};
+use crate::path_pattern::escape;
 
-pub(crate) fn remove_prefix(value: &str, pattern: &str, longest: bool) -> String {
-    let matching = match_length(&tokenize(pattern), value.chars(), longest).unwrap_or(0);
-    value.chars().skip(matching).collect()
+pub(crate) fn remove_prefix(value: &str, pattern: &str, longest: bool) -> Result<String, String> {
+    Ok(compile(if longest { "^" } else { "(?U)^" }, pattern, "")?.replace(value, "").into_owned())
 }
 
-/// Removes the shortest or longest matching suffix from `value`, by matching in reverse.
-pub(crate) fn remove_suffix(value: &str, pattern: &str, longest: bool) -> String {
-    let mut backwards = tokenize(pattern);
-    backwards.reverse();
-    let matching = match_length(&backwards, value.chars().rev(), longest).unwrap_or(0);
-    value.chars().take(value.chars().count() - matching).collect()
+pub(crate) fn remove_suffix(value: &str, pattern: &str, longest: bool) -> Result<String, String> {
+    Ok(compile(if longest { "^(.*?)" } else { "^(.*)" }, pattern, "$")?.replace(value, "$1").into_owned())
 }
 
 /// Replaces the first match or all matches. Each match is as long as possible.
@@ -24,59 +21,57 @@ pub(crate) fn replace(
     all: bool,
     budget: &ExpansionBudget,
 ) -> Result<String, String> {
-    let tokens = tokenize(pattern);
-    let mut replaced = String::new();
-    let mut rest = value.chars();
-    let mut search = true;
-    loop {
-        let found = if search {
-            budget.charge_search(rest.as_str().len(), tokens.len())?;
-            match_length(&tokens, rest.clone(), true)
-        } else {
-            None
-        };
-        if let Some(found) = found {
-            budget.charge(replacement.len())?;
-            replaced.push_str(replacement);
-            search = all;
-            rest.by_ref().take(found).for_each(drop);
-        }
-        // Advance by one character if there is no match or an empty one, which would otherwise repeat.
-        if found.unwrap_or(0) == 0 {
-            replaced.extend(rest.next());
-        }
-        if rest.as_str().is_empty() {
-            return Ok(replaced);
-        }
+    let (mut replaced, mut end) = (String::new(), 0);
+    budget.charge_search(value.len(), pattern.len())?;
+    for found in compile("", pattern, "")?.find_iter(value).take(if all { usize::MAX } else { 1 }) {
+        budget.charge(replacement.len())?;
+        budget.charge_search(value.len() - found.end(), pattern.len())?;
+        replaced.extend([&value[end..found.start()], replacement]);
+        end = found.end();
     }
+    Ok(replaced + &value[end..])
 }
 
-/// Returns the length in characters of the matching prefix, or `None` if not even the empty prefix matches.
-fn match_length(tokens: &[Token], text: impl Iterator<Item = char>, longest: bool) -> Option<usize> {
-    let mut matching = GlobMatcher::new(tokens);
-    let mut found = matching.is_match().then_some(0);
-    for (before, c) in text.enumerate() {
-        if found.is_some() && !longest || !matching.can_match() {
-            break;
-        }
-        matching.advance(c);
-        if matching.is_match() {
-            found = Some(before + 1);
-        }
-    }
-    found
-}
-
-fn tokenize(pattern: &str) -> Vec<Token> {
-    let mut rest = pattern.chars();
-    let mut tokens = Vec::new();
+/// Compiles a shell pattern between two regular expressions.
+fn compile(before: &str, pattern: &str, after: &str) -> Result<Regex, String> {
+    let (mut body, mut rest) = (String::new(), pattern.chars());
     while let Some(c) = rest.next() {
-        tokens.push(match c {
-            '*' => Token::AnySequence { matches_slash: true },
-            '?' => Token::AnyChar { matches_slash: true },
-            '\\' => Token::Character(rest.next().unwrap_or(c)),
-            _ => Token::Character(c),
-        });
+        body += &match c {
+            '*' => ".*".to_owned(),
+            '?' => ".".to_owned(),
+            '\\' => escape(rest.next().unwrap_or(c)),
+            _ => escape(c),
+        };
     }
-    tokens
+    Regex::new(&format!("(?s){before}{body}{after}")).map_err(|error| format!("invalid pattern: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_shortest_or_longest_match_is_removed() {
+        for (value, pattern, expected) in [
+            ("a.b.c", "*.", ["b.c", "c", "a.b.c", "a.b.c"]),
+            ("a.b.c", ".*", ["a.b.c", "a.b.c", "a.b", "a"]),
+            ("é\nü", "?", ["\nü", "\nü", "é\n", "é\n"]),
+            ("*a*", r"\*", ["a*", "a*", "*a", "*a"]),
+            ("ab", "*", ["ab", "", "ab", ""]),
+            ("[a]", "[a]", ["", "", "", ""]),
+        ] {
+            let cut = [remove_prefix, remove_suffix]
+                .map(|cut| [false, true].map(|it| cut(value, pattern, it).unwrap()));
+            assert_eq!(cut.concat(), expected, "{value} {pattern}");
+        }
+    }
+
+    #[test]
+    fn the_replacement_is_literal_text() {
+        for (pattern, all, expected) in
+            [("b", false, "a$1ab"), ("b", true, "a$1a$1"), ("b*", true, "a$1"), ("*", true, "$1")]
+        {
+            assert_eq!(replace("abab", pattern, "$1", all, &ExpansionBudget::default()).unwrap(), expected);
+        }
+    }
 }
