@@ -2,21 +2,22 @@
 //! connection only if the container could be redirecting that port.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::Read;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use procfs::net::{TcpNetEntries, TcpState};
+use procfs::process::Process;
+use procfs::{FromReadSI, current_system_info};
 use swarm_agent_core::Listeners;
 use swarm_model::Assignment;
 use tokio::net::TcpStream;
 
 /// The read limit for a socket table: enough for several thousand sockets. The kernel lists listeners first.
 const MAX_TABLE_BYTES: u64 = 1 << 20;
-/// `TCP_LISTEN` in the kernel's tables.
-const TCP_LISTEN_STATE: &str = "0A";
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The maximum number of ports without a listener that one scan probes with a connection.
 const MAX_PROBED_PORTS: usize = 4;
@@ -91,10 +92,7 @@ pub(crate) fn listen_addresses(pid: i32, port: u16) -> Vec<IpAddr> {
 
 /// The counters also show connections that have left the socket table, but not their port.
 fn find_clients(pid: i32, found: &Listeners) -> BTreeSet<u16> {
-    let read = |name| fs::read_to_string(format!("/proc/{pid}/net/{name}")).unwrap_or_default();
-    if found.reachable_ports.len() == 1
-        && has_accepted_from_outside(&read("snmp"), &read("dev")) == Some(true)
-    {
+    if found.reachable_ports.len() == 1 && has_accepted_from_outside(pid) == Some(true) {
         return found.reachable_ports.clone();
     }
     client_ports(&socket_table(pid), found)
@@ -102,13 +100,14 @@ fn find_clients(pid: i32, found: &Listeners) -> BTreeSet<u16> {
 
 /// Whether a network namespace has accepted more connections than it can have made to itself. Each of those counts as
 /// an active open, and takes three packets on the loopback device.
-fn has_accepted_from_outside(snmp: &str, devices: &str) -> Option<bool> {
-    let mut rows = snmp.lines().filter(|line| line.starts_with("Tcp:")).map(str::split_whitespace);
-    let counters = rows.next()?.zip(rows.next()?);
-    let counter = |name| counters.clone().find(|it| it.0 == name)?.1.parse::<u64>().ok();
-    let loopback = devices.lines().find_map(|line| line.trim_start().strip_prefix("lo:"))?;
-    let packets: u64 = loopback.split_whitespace().nth(1)?.parse().ok()?;
-    Some(counter("PassiveOpens")? > counter("ActiveOpens")?.min(packets / 3))
+fn exceeds_own_connections(active_opens: u64, passive_opens: u64, loopback_packets: u64) -> bool {
+    passive_opens > active_opens.min(loopback_packets / 3)
+}
+
+fn has_accepted_from_outside(pid: i32) -> Option<bool> {
+    let process = Process::new(pid).ok()?;
+    let (snmp, packets) = (process.snmp().ok()?, process.dev_status().ok()?.get("lo")?.recv_packets);
+    Some(exceeds_own_connections(snmp.tcp_active_opens, snmp.tcp_passive_opens, packets))
 }
 
 /// A closed connection stays in the table for a minute if the server closed it first.
@@ -129,29 +128,21 @@ struct TcpSocket {
 }
 
 fn socket_table(pid: i32) -> Vec<TcpSocket> {
-    let tables = ["tcp", "tcp6"].map(|table| {
-        let mut text = String::new();
-        let file = File::open(format!("/proc/{pid}/net/{table}"));
-        // The table is ASCII, so truncation cannot split a character.
-        let read = file.and_then(|file| file.take(MAX_TABLE_BYTES).read_to_string(&mut text));
-        read.map(|_| text).unwrap_or_default()
-    });
-    tables.iter().flat_map(|table| table.lines()).filter_map(parse_socket).collect()
-}
-
-/// Parses ` 0: 00000000:1F90 00000000:0000 0A …`: index, local address and port, remote address and port, state.
-fn parse_socket(line: &str) -> Option<TcpSocket> {
-    let mut words = line.split_whitespace().skip(1);
-    let (local, state) = (words.next()?, words.nth(1)?);
-    let (address, port) = local.rsplit_once(':')?;
-    // The kernel prints each 32-bit word of the address in host byte order.
-    let word = |at: usize| Some(u32::from_str_radix(address.get(at..at + 8)?, 16).ok()?.to_ne_bytes());
-    let address = match address.len() {
-        8 => IpAddr::from(word(0)?),
-        _ => IpAddr::from(<[u8; 16]>::try_from([word(0)?, word(8)?, word(16)?, word(24)?].concat()).ok()?),
+    let read = |name| {
+        let mut table = String::new();
+        File::open(format!("/proc/{pid}/net/{name}"))
+            .ok()?
+            .take(MAX_TABLE_BYTES)
+            .read_to_string(&mut table)
+            .ok()?;
+        // The limit may have cut the last line.
+        let lines = table.rsplit_once('\n')?.0;
+        Some(TcpNetEntries::from_read(lines.as_bytes(), current_system_info()).ok()?.0)
     };
-    let local = SocketAddr::new(address, u16::from_str_radix(port, 16).ok()?);
-    Some(TcpSocket { local, is_listener: state == TCP_LISTEN_STATE })
+    let entries = ["tcp", "tcp6"].into_iter().filter_map(read).flatten();
+    entries
+        .map(|it| TcpSocket { local: it.local_address, is_listener: it.state == TcpState::Listen })
+        .collect()
 }
 
 #[cfg(test)]
@@ -160,13 +151,11 @@ mod tests {
 
     #[test]
     fn listeners_are_distinguished_from_connections() {
-        let header = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid";
-        let four = "   0: 0100007F:1F90 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0";
-        let six = "   1: 00000000000000000000000000000000:0050 00000000000000000000000000000000:0000 0A 0:0";
-        let connected = "   2: 0100007F:1F91 0100007F:D2F0 01 00000000:00000000 00:00000000 00000000     0";
-        let expected = [None, "127.0.0.1:8080".parse().ok(), "[::]:80".parse().ok(), None];
-        let listener = |line| parse_socket(line).filter(|it| it.is_listener).map(|it| it.local);
-        assert_eq!([header, four, six, connected].map(listener), expected);
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let listening = listening_sockets(i32::try_from(std::process::id()).unwrap());
+        assert!(listening.contains(&listener.local_addr().unwrap()));
+        assert!(!listening.contains(&client.local_addr().unwrap()));
     }
 
     #[test]
@@ -198,19 +187,14 @@ mod tests {
             (900, 3, 0, true),
             (900, 5, 15, false),
         ] {
-            let snmp = format!(
-                "Ip: Forwarding\nIp: 1\nTcp: MaxConn ActiveOpens PassiveOpens\nTcp: -1 {active} {passive}\n"
-            );
-            let devices = format!(" face |bytes packets\n    lo: 7000 {packets} 0\n  eth0: 9000 90 0\n");
             assert_eq!(
-                has_accepted_from_outside(&snmp, &devices),
-                Some(has_clients),
+                exceeds_own_connections(active, passive, packets),
+                has_clients,
                 "{active} {passive} {packets}"
             );
         }
-        let [snmp, devices] =
-            ["snmp", "dev"].map(|it| fs::read_to_string(format!("/proc/self/net/{it}")).unwrap());
-        assert!(has_accepted_from_outside(&snmp, &devices).is_some(), "the kernel's files have this format");
+        let own = i32::try_from(std::process::id()).unwrap();
+        assert!(has_accepted_from_outside(own).is_some(), "the kernel's files have this format");
     }
 
     #[test]

@@ -14,9 +14,9 @@
 //! but a power loss during the write may leave them empty.
 
 use std::collections::BTreeSet;
-use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Read};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -25,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use swarm_agent_core::{Networks, NodeRecord, RecordChange, TaskRecord};
 use swarm_errors::{chain, ignore_not_found};
 use swarm_model::{NetworkId, NetworkTable, TaskId, Timestamp};
+use swarm_runtime::atomic_files::{self, Durability};
 
 use crate::clock::Clock;
 
@@ -267,16 +268,7 @@ fn sync(path: &Path) -> Result<(), StateError> {
 fn replace_file<T: Serialize>(path: &Path, value: &T) -> Result<(), StateError> {
     let bytes =
         serde_json::to_vec(value).map_err(|source| StateError::Corrupt { path: path.to_owned(), source })?;
-    let temporary = path.with_extension("new");
-    let mut options = OpenOptions::new();
-    options.write(true).create(true).truncate(true).mode(0o600);
-    let written = options.open(&temporary).and_then(|mut file| file.write_all(&bytes));
-    if written.is_err() {
-        // Remove the partial file, because a full disk needs the space.
-        let _ = fs::remove_file(&temporary);
-    }
-    written.map_err(io_error("write", &temporary))?;
-    fs::rename(&temporary, path).map_err(io_error("replace", path))
+    atomic_files::replace(path, &bytes, Durability::Process).map_err(io_error("write", path))
 }
 
 #[cfg(test)]

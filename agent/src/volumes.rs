@@ -124,11 +124,6 @@ pub fn volume_names(volumes: &Path) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// Decodes a path of `/proc/PID/mountinfo`.
-pub(crate) fn unescape_mount_field(field: &str) -> String {
-    field.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\")
-}
-
 #[cfg(test)]
 mod tests {
     use swarm_model::check_volume_name;

@@ -180,12 +180,12 @@ impl Credentials {
     }
 
     fn write(&self, path: &Path, key: &str) -> Result<(), CredentialsError> {
-        let new = path.with_extension("new");
         let text = format!("{key}{}{ROOTS_MARKER}{}", self.chain_pem, self.roots_pem);
-        let written = write_synced(&new, text.as_bytes());
-        written.map_err(|source| CredentialsError::File { action: "write", path: new.clone(), source })?;
-        let renamed = fs::rename(&new, path).and_then(|()| sync_parent(path));
-        renamed.map_err(|source| CredentialsError::File { action: "replace", path: path.to_owned(), source })
+        replace_key_file(path, text.as_bytes()).map_err(|source| CredentialsError::File {
+            action: "write",
+            path: path.to_owned(),
+            source,
+        })
     }
 
     /// Reads a file written by [`Self::save`]. Returns `None` if the file does not exist.
@@ -262,17 +262,15 @@ impl std::fmt::Debug for Credentials {
     }
 }
 
-fn write_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    ignore_not_found(fs::remove_file(path))?;
+/// Replaces a file durably and atomically. The temporary name is fixed, so that the next write removes a copy of the key
+/// that a crash left behind. Otherwise a plaintext copy could outlive the key's encryption.
+pub fn replace_key_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let new = path.with_extension("new");
+    ignore_not_found(fs::remove_file(&new))?;
     // Create the file with its final mode, so that other users can never read the key.
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
     file.write_all(bytes)?;
-    file.sync_all()
-}
-
-fn sync_parent(path: &Path) -> io::Result<()> {
-    match path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-        Some(parent) => File::open(parent)?.sync_all(),
-        None => File::open(".")?.sync_all(),
-    }
+    file.sync_all()?;
+    fs::rename(&new, path)?;
+    File::open(path.with_file_name("."))?.sync_all()
 }

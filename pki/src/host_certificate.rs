@@ -141,7 +141,7 @@ fn parse_blocks(text: &[u8]) -> Result<Vec<PemBlock>, ReadError> {
     if text.len() > MAX_PEM_BYTES {
         return Err(ReadError::TooLarge(text.len()));
     }
-    let text = String::from_utf8_lossy(text).replace('\u{feff}', "");
+    let text = encoding_rs::UTF_8.decode(text).0.replace('\u{feff}', "");
     let mut blocks = Vec::new();
     for rest in text.split(PEM_BEGIN).skip(1) {
         if rest.starts_with("ENCRYPTED") || rest.contains("Proc-Type: 4,ENCRYPTED") {

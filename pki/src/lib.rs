@@ -35,7 +35,7 @@ pub use accept::{
 pub use authority::{Authority, AuthorityError, FormerMemberError, SigningRequest, verify_former_member};
 pub use caller::{Caller, Connection};
 pub use coalesced_writes::CoalescedStream;
-pub use credentials::{Credentials, CredentialsError, NodeKey};
+pub use credentials::{Credentials, CredentialsError, NodeKey, replace_key_file};
 pub use dial::{CONNECT_TIMEOUT, DialError, Dialler, connect_timeout};
 pub use identity::{IdentityError, NodeIdentity};
 pub use join::{

@@ -1,4 +1,6 @@
 //! Writes small files atomically, so that no reader sees a partial file, even after a crash.
+//!
+//! The temporary name is fixed. So space can be reserved under it, and the next write reuses what a crash left behind.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -22,7 +24,8 @@ pub enum Durability {
 pub fn replace(path: &Path, bytes: &[u8], durability: Durability) -> io::Result<()> {
     let temporary = temporary_path(path);
     let mut file = open_for_overwrite(&temporary)?;
-    file.write_all(bytes)?;
+    // A partial file is removed, because a full disk needs the space.
+    file.write_all(bytes).inspect_err(|_| drop(fs::remove_file(&temporary)))?;
     file.set_len(bytes.len() as u64)?;
     if durability == Durability::Host {
         file.sync_all()?;
@@ -36,7 +39,7 @@ pub fn replace(path: &Path, bytes: &[u8], durability: Durability) -> io::Result<
 }
 
 /// Opens `path` relative to `directory`. `resolve` must keep the path from escaping the directory.
-pub fn open_inside(
+pub(crate) fn open_inside(
     directory: impl AsFd,
     path: &Path,
     flags: OFlags,
@@ -51,7 +54,7 @@ pub fn open_inside(
 }
 
 /// Reserves disk space, so that a later [`replace`] with at most `bytes` bytes succeeds even on a full disk.
-pub fn reserve(path: &Path, bytes: usize) -> io::Result<()> {
+pub(crate) fn reserve(path: &Path, bytes: usize) -> io::Result<()> {
     open_for_overwrite(&temporary_path(path))?.write_all(&vec![b' '; bytes])
 }
 
@@ -69,7 +72,7 @@ fn open_for_overwrite(path: &Path) -> io::Result<File> {
 /// The initial buffer size, which lets most files be read in one call.
 const INITIAL_BUFFER_BYTES: usize = 4096;
 
-pub fn read_bounded(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
+pub(crate) fn read_bounded(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::with_capacity(INITIAL_BUFFER_BYTES);
     File::open(path)?.take(limit + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > limit {

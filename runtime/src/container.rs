@@ -6,6 +6,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use procfs::process::Process;
 use rustix::io::Errno;
 use rustix::param::clock_ticks_per_second;
 use rustix::process::{Pid, PidfdGetfdFlags, pidfd_getfd};
@@ -17,6 +18,7 @@ use crate::container_directory::{self, ContainerDir};
 use crate::error::ContainerError;
 use crate::exit::{Exit, Outcome};
 use crate::launch::injected_files;
+use crate::process::proc_error;
 use crate::process::{ProcessId, has_exited};
 use crate::shim::FIRST_KEPT_FD;
 use crate::signal::Signal;
@@ -174,29 +176,21 @@ impl Container {
 impl ContainerProcess {
     /// Reads a process from `/proc`. Returns `None` if it has exited.
     fn read(pid: Pid) -> Option<Self> {
-        /// The number of fields in `/proc/PID/stat` between the command, which may contain anything, and `utime`.
-        const FIELDS_BEFORE_UTIME: usize = 11;
-        let directory = PathBuf::from(format!("/proc/{}", pid.as_raw_pid()));
-        let status = fs::read_to_string(directory.join("status")).ok()?;
-        let field = |name: &str| {
-            let line = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-            Some(line?.split_ascii_whitespace())
-        };
-        let stat = fs::read_to_string(directory.join("stat")).ok()?;
-        let times = stat.rsplit_once(')')?.1.split_ascii_whitespace().skip(FIELDS_BEFORE_UTIME).take(2);
-        let ticks: u64 = times.filter_map(|time| time.parse::<u64>().ok()).sum();
-        let arguments = read_bounded(&directory.join("cmdline"), MAX_COMMAND_BYTES).unwrap_or_default();
+        let process = Process::new(pid.as_raw_pid()).ok()?;
+        let (status, stat) = (process.status().ok()?, process.stat().ok()?);
+        let cmdline = PathBuf::from(format!("/proc/{}/cmdline", process.pid));
+        let arguments = read_bounded(&cmdline, MAX_COMMAND_BYTES).unwrap_or_default();
         let arguments = String::from_utf8_lossy(&arguments).replace('\0', " ");
         let command = match arguments.trim_end() {
-            "" => format!("[{}]", field("Name")?.next()?),
+            "" => format!("[{}]", stat.comm),
             arguments => arguments.to_owned(),
         };
         Some(Self {
             // The last `NSpid` value is the PID in the innermost namespace.
-            pid: field("NSpid")?.next_back()?.parse().ok()?,
-            uid: field("Uid")?.nth(1)?.parse().ok()?,
-            cpu_time: Duration::from_millis(ticks * 1000 / clock_ticks_per_second()),
-            memory_bytes: field("VmRSS").and_then(|mut kib| kib.next()?.parse().ok()).unwrap_or(0) << 10,
+            pid: *status.nspid?.last()?,
+            uid: status.euid,
+            cpu_time: Duration::from_millis((stat.utime + stat.stime) * 1000 / clock_ticks_per_second()),
+            memory_bytes: status.vmrss.unwrap_or(0) << 10,
             command,
         })
     }
@@ -204,17 +198,7 @@ impl ContainerProcess {
 
 /// Returns the bytes received and sent in a process's network namespace, excluding loopback traffic.
 fn network_bytes(pid: i32) -> io::Result<(u64, u64)> {
-    /// The index of the transmitted bytes among the counters after the interface name.
-    const SENT_BYTES_COLUMN: usize = 8;
-    let (mut received, mut sent) = (0, 0);
-    for line in fs::read_to_string(format!("/proc/{pid}/net/dev"))?.lines() {
-        let Some((_, counts)) = line.split_once(':').filter(|(name, _)| name.trim() != "lo") else {
-            continue;
-        };
-        let counts: Vec<u64> =
-            counts.split_ascii_whitespace().filter_map(|count| count.parse().ok()).collect();
-        received += counts.first().copied().unwrap_or(0);
-        sent += counts.get(SENT_BYTES_COLUMN).copied().unwrap_or(0);
-    }
-    Ok((received, sent))
+    let devices = Process::new(pid).and_then(|it| it.dev_status()).map_err(proc_error)?;
+    let devices = devices.values().filter(|it| it.name != "lo");
+    Ok(devices.fold((0, 0), |(received, sent), it| (received + it.recv_bytes, sent + it.sent_bytes)))
 }

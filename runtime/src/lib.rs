@@ -26,7 +26,7 @@ pub mod shim;
 
 pub mod logs;
 
-mod atomic_files;
+pub mod atomic_files;
 mod cgroup;
 mod confidential;
 mod container_directory;
@@ -39,6 +39,7 @@ mod fd_passing;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
 mod hung_paths;
+mod mount_table;
 mod process;
 mod shared_directories;
 mod signal;
@@ -58,6 +59,7 @@ pub use launch::{MergedLayers, read_layer};
 pub use logs::LogLimits;
 pub use memory::{AppliedOomScore, HostMemory};
 pub use missing_data::DetachedMount;
+pub use mount_table::parse_mounts;
 pub use process::protect_from_oom_killer;
 pub use runtime::{FoundContainer, FoundState, Runtime, RuntimeConfig};
 pub use shim::lease::since_boot;

@@ -4,6 +4,9 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::{fs, io};
 
+use procfs::process::Process;
+use procfs::{Current, Meminfo};
+
 use crate::cgroup::{Cgroup, CgroupError, CgroupLayout, CpusetMode, MemorySpace};
 use crate::container::Container;
 
@@ -24,15 +27,15 @@ impl HostMemory {
 
     /// Returns the smaller of the host's memory and the cgroup's limit. Reclaimable caches count as free.
     pub fn measure(&self) -> Option<MemorySpace> {
-        let host = parse_meminfo(&fs::read_to_string("/proc/meminfo").ok()?)?;
+        let host = host_memory(&Meminfo::current().ok()?)?;
         Some(self.parent.as_ref().map_or(host, |parent| parent.usable_memory(host)))
     }
 
     /// Returns the size against which the kernel scores processes: the usable memory plus swap.
     pub fn oom_total_bytes(&self) -> Option<u64> {
-        let swap = kib_field(&fs::read_to_string("/proc/meminfo").ok()?, "SwapTotal:");
+        let swap = Meminfo::current().ok()?.swap_total;
         let may_swap = self.parent.as_ref().is_none_or(Cgroup::may_swap);
-        Some(self.measure()?.total_bytes + swap.filter(|_| may_swap).unwrap_or(0))
+        Some(self.measure()?.total_bytes + if may_swap { swap } else { 0 })
     }
 
     /// Makes the containers' [`Container::protect_memory`] settings effective.
@@ -41,16 +44,9 @@ impl HostMemory {
     }
 }
 
-/// Reads a line such as `MemTotal: 8 kB`, and returns bytes.
-fn kib_field(text: &str, name: &str) -> Option<u64> {
-    let value = text.lines().find_map(|line| line.strip_prefix(name))?;
-    value.split_whitespace().next()?.parse::<u64>().ok()?.checked_mul(1024)
-}
-
-fn parse_meminfo(text: &str) -> Option<MemorySpace> {
-    let field = |name| kib_field(text, name);
-    let total_bytes = field("MemTotal:").filter(|it| *it > 0)?;
-    Some(MemorySpace { total_bytes, used_bytes: total_bytes.saturating_sub(field("MemAvailable:")?) })
+fn host_memory(info: &Meminfo) -> Option<MemorySpace> {
+    let total_bytes = Some(info.mem_total).filter(|it| *it > 0)?;
+    Some(MemorySpace { total_bytes, used_bytes: total_bytes.saturating_sub(info.mem_available?) })
 }
 
 /// The OOM score adjustment that was last written to a container, and the processes that got it.
@@ -78,14 +74,8 @@ impl Container {
 
     /// Returns the resident and swapped memory of the largest process.
     pub fn largest_process_bytes(&self) -> u64 {
-        let statuses = self
-            .host_pids()
-            .into_iter()
-            .filter_map(|pid| fs::read_to_string(format!("/proc/{pid}/status")).ok());
-        statuses
-            .map(|text| ["VmRSS:", "VmSwap:"].iter().filter_map(|name| kib_field(&text, name)).sum())
-            .max()
-            .unwrap_or(0)
+        let statuses = self.host_pids().into_iter().flat_map(|pid| Process::new(pid)?.status());
+        statuses.map(|it| (it.vmrss.unwrap_or(0) + it.vmswap.unwrap_or(0)) << 10).max().unwrap_or(0)
     }
 
     /// Sets the OOM score adjustment of the processes that do not have it yet.
@@ -109,8 +99,10 @@ mod tests {
 
     #[test]
     fn used_memory_is_the_total_minus_the_available() {
-        let text = "MemTotal:        1000 kB\nMemFree:          100 kB\nMemAvailable:     750 kB\n";
-        assert_eq!(parse_meminfo(text), Some(MemorySpace { total_bytes: 1_024_000, used_bytes: 256_000 }));
-        assert_eq!(parse_meminfo("MemTotal: 1000 kB\n"), None);
+        let mut info = Meminfo::current().unwrap();
+        (info.mem_total, info.mem_available) = (1_024_000, Some(768_000));
+        assert_eq!(host_memory(&info), Some(MemorySpace { total_bytes: 1_024_000, used_bytes: 256_000 }));
+        info.mem_available = None;
+        assert_eq!(host_memory(&info), None);
     }
 }

@@ -1,9 +1,10 @@
 //! Identifies a process by PID, start time and boot ID, so that a reused PID is never mistaken for it.
 
-use std::fs;
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 
+use procfs::ProcError;
+use procfs::process::Process;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use serde::{Deserialize, Serialize};
@@ -51,30 +52,22 @@ impl ProcessId {
 
 /// Returns the first 64 bits of the kernel's random boot ID.
 pub fn current_boot_id() -> io::Result<u64> {
-    const FILE: &str = "/proc/sys/kernel/random/boot_id";
     const BOOT_ID_DIGITS: usize = 16;
-    let digits: String =
-        fs::read_to_string(FILE)?.chars().filter(char::is_ascii_hexdigit).take(BOOT_ID_DIGITS).collect();
-    u64::from_str_radix(&digits, 16).map_err(|_| io::Error::new(io::ErrorKind::InvalidData, FILE))
+    let id = procfs::sys::kernel::random::boot_id().map_err(proc_error)?;
+    let digits: String = id.chars().filter(char::is_ascii_hexdigit).take(BOOT_ID_DIGITS).collect();
+    u64::from_str_radix(&digits, 16).map_err(io::Error::other)
 }
 
 fn started_ticks(pid: i32) -> io::Result<u64> {
-    let stat = match fs::read_to_string(format!("/proc/{pid}/stat")) {
-        // The process exited between the open and the read.
-        Err(error) if error.raw_os_error() == Some(libc::ESRCH) => {
-            return Err(io::ErrorKind::NotFound.into());
-        }
-        other => other?,
-    };
-    parse_started_ticks(&stat)
-        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, format!("/proc/{pid}/stat")))
+    Ok(Process::new(pid).and_then(|it| it.stat()).map_err(proc_error)?.starttime)
 }
 
-/// Parses the start time. The command name may contain any character, so fields are counted from the last `)`.
-fn parse_started_ticks(stat: &str) -> Option<u64> {
-    const FIELDS_BETWEEN_COMMAND_AND_START: usize = 19;
-    let (_, fields) = stat.rsplit_once(')')?;
-    fields.split_ascii_whitespace().nth(FIELDS_BETWEEN_COMMAND_AND_START)?.parse().ok()
+/// The kind is `NotFound` if the process has exited.
+pub(crate) fn proc_error(error: ProcError) -> io::Error {
+    match error {
+        ProcError::NotFound(_) => io::Error::new(io::ErrorKind::NotFound, error),
+        _ => io::Error::other(error),
+    }
 }
 
 pub fn has_exited(pidfd: BorrowedFd<'_>) -> io::Result<bool> {
@@ -97,8 +90,13 @@ mod tests {
 
     #[test]
     fn a_command_with_parentheses_does_not_shift_the_start_time() {
-        let stat = "7 (a) b (c) S 1 7 7 0 -1 4194560 1 0 0 0 0 0 0 0 20 0 1 0 4711 1 1 1";
-        assert_eq!(parse_started_ticks(stat), Some(4711));
+        let own = rustix::thread::gettid().as_raw_pid();
+        let before = started_ticks(own).unwrap();
+        for name in [c"a) b (c", c"caf\xe9"] {
+            rustix::thread::set_name(name).unwrap();
+            assert_eq!(started_ticks(own).unwrap(), before);
+        }
+        assert_eq!(started_ticks(i32::MAX).unwrap_err().kind(), io::ErrorKind::NotFound);
     }
 
     #[test]

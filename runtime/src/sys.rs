@@ -303,13 +303,8 @@ pub fn ignore_sigchld() -> io::Result<()> {
 
 /// Sets the process title, truncated to the space of the original arguments. The arguments are unreadable afterwards.
 pub fn set_process_title(title: &[u8]) -> io::Result<()> {
-    /// The number of fields between the command and `arg_start` in `/proc/self/stat`.
-    const FIELDS_BEFORE_ARG_START: usize = 45;
-    let stat = std::fs::read_to_string("/proc/self/stat")?;
-    let fields = stat.rsplit_once(')').map(|(_, fields)| fields).unwrap_or_default();
-    let mut addresses =
-        fields.split_ascii_whitespace().skip(FIELDS_BEFORE_ARG_START).map(str::parse::<usize>);
-    let (Some(Ok(start)), Some(Ok(end))) = (addresses.next(), addresses.next()) else {
+    let stat = procfs::process::Process::myself().and_then(|it| it.stat()).map_err(io::Error::other)?;
+    let [Some(start), Some(end)] = [stat.arg_start, stat.arg_end].map(|it| usize::try_from(it?).ok()) else {
         return Err(io::ErrorKind::InvalidData.into());
     };
     let Some(capacity) = end.checked_sub(start + 1).filter(|_| start != 0) else { return Ok(()) };

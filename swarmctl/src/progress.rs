@@ -34,7 +34,7 @@ use crate::failure::{Failure, FailureCode, Result};
 use convergence::GoalStatus;
 pub use convergence::{Goal, ServiceProgress};
 use draw::ProgressDisplay;
-pub use draw::{can_redraw, max_progress_lines, redraw};
+pub use draw::{LiveArea, can_redraw, max_progress_lines};
 pub use outages::{check_running, warn_of_port_conflicts};
 pub use readiness::{describe_closed_port, warn_of_waived_ports};
 pub use task_status::{TASK_STATES, reason as task_reason, state_name as task_state, unhealthy_reason};

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, SocketAddrV4};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use serde::Deserialize;
@@ -153,16 +152,14 @@ fn generic_resources(file: &[String], flags: &[String]) -> anyhow::Result<BTreeM
 fn history_limits(max_age: Option<&str>, max_size: Option<&str>) -> anyhow::Result<HistoryLimits> {
     let mut limits = HistoryLimits::default();
     if let Some(text) = max_age {
-        let nanos = units::parse_duration(text).and_then(|nanos| u64::try_from(nanos).ok());
-        limits.max_age = nanos.map(Duration::from_nanos).with_context(|| {
+        limits.max_age = units::parse_duration(text).with_context(|| {
             format!("log-history-max-age: invalid duration {text:?}: expected e.g. \"14d\" or \"36h\"")
         })?;
     }
     if let Some(text) = max_size {
-        limits.max_bytes =
-            units::parse_size(text).and_then(|bytes| u64::try_from(bytes).ok()).with_context(|| {
-                format!("log-history-max-size: invalid size {text:?}: expected e.g. \"1g\" or \"500m\"")
-            })?;
+        limits.max_bytes = units::parse_size(text).with_context(|| {
+            format!("log-history-max-size: invalid size {text:?}: expected e.g. \"1g\" or \"500m\"")
+        })?;
     }
     Ok(limits)
 }
@@ -199,6 +196,8 @@ fn read_config_file(explicit_path: Option<&Path>) -> anyhow::Result<FileConfig> 
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]

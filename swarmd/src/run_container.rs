@@ -163,17 +163,6 @@ fn parse_volume(text: &str) -> Result<(PathBuf, String, bool), String> {
     Ok((source, target.to_owned(), read_only))
 }
 
-/// Parses a size such as `64m` into bytes.
-fn parse_bytes(text: &str) -> Result<u64, String> {
-    let digits = text.trim_end_matches(|unit: char| unit.is_ascii_alphabetic());
-    let shift = match text[digits.len()..].to_ascii_lowercase().trim_end_matches('b') {
-        "" => 0,
-        "k" => 10,
-        "m" => 20,
-        "g" => 30,
-        _ => return Err("must be a number with the unit k, m or g, e.g. 512m".to_owned()),
-    };
-    let number: u64 =
-        digits.parse().map_err(|_| "must be a number with the unit k, m or g, e.g. 512m".to_owned())?;
-    number.checked_mul(1 << shift).ok_or_else(|| "the size is too large".to_owned())
+fn parse_bytes(text: &str) -> Result<u64, &'static str> {
+    swarm_model::units::parse_size(text).ok_or("must be a number with the unit k, m or g, e.g. 512m")
 }

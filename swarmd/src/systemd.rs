@@ -1,21 +1,19 @@
 //! Reports the daemon's state to systemd (`Type=notify`) and queries the reason for a shutdown, if systemd runs.
 
 use std::future::Future;
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::pin::pin;
 use std::process::Stdio;
 use std::time::Duration;
 
+use sd_notify::NotifyState;
 use swarm_model::ShutdownNotice;
 use tokio::process::Command;
 
 /// The timeout for querying the system state. It is generous, because systemd is busiest during a shutdown.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often the stop timeout is extended. Each extension lasts for `TIMEOUT_EXTENSION`.
+/// How often the stop timeout is extended. Each extension lasts for `TIMEOUT_EXTENSION_MICROS`.
 const EXTENSION_INTERVAL: Duration = Duration::from_secs(5);
-const TIMEOUT_EXTENSION: Duration = Duration::from_secs(20);
+const TIMEOUT_EXTENSION_MICROS: u32 = 20_000_000;
 
 /// Whether the daemon runs under systemd, which restarts it when it exits.
 pub fn is_supervised() -> bool {
@@ -23,18 +21,18 @@ pub fn is_supervised() -> bool {
 }
 
 pub fn notify_ready() {
-    notify("READY=1");
+    notify(NotifyState::Ready);
 }
 
 pub fn notify_stopping() {
-    notify("STOPPING=1");
+    notify(NotifyState::Stopping);
 }
 
 /// Extends systemd's stop timeout during `work`, because containers' grace periods may exceed any fixed timeout.
 pub async fn with_extended_timeout<T>(work: impl Future<Output = T>) -> T {
     let mut work = pin!(work);
     loop {
-        notify(&format!("EXTEND_TIMEOUT_USEC={}", TIMEOUT_EXTENSION.as_micros()));
+        notify(NotifyState::ExtendTimeoutUsec(TIMEOUT_EXTENSION_MICROS));
         tokio::select! {
             done = &mut work => return done,
             () = tokio::time::sleep(EXTENSION_INTERVAL) => {}
@@ -62,14 +60,8 @@ pub async fn shutdown_kind() -> ShutdownNotice {
     }
 }
 
-fn notify(state: &str) {
-    let Some(path) = std::env::var_os("NOTIFY_SOCKET") else { return };
-    let address = match path.as_bytes() {
-        [b'@', name @ ..] => SocketAddr::from_abstract_name(name),
-        _ => SocketAddr::from_pathname(&path),
-    };
-    let sent = address.and_then(|address| UnixDatagram::unbound()?.send_to_addr(state.as_bytes(), &address));
-    if let Err(error) = sent {
+fn notify(state: NotifyState<'_>) {
+    if let Err(error) = sd_notify::notify(std::slice::from_ref(&state)) {
         tracing::warn!(%error, "cannot report swarmd's state ({state}) to systemd; the unit's status may be out of date");
     }
 }

@@ -222,9 +222,8 @@ impl Dialer {
     fn back_off(&mut self, now: Timestamp, share: u32, error: String) -> Timestamp {
         self.last_error = error;
         let rounds = self.failures / self.manager_count();
-        let doubled = MIN_BACKOFF * 2u32.pow(rounds.min(10));
         self.failures = self.failures.saturating_add(1);
-        let longest = doubled.min(MAX_BACKOFF) / share;
+        let longest = swarm_model::backoff(MIN_BACKOFF, MAX_BACKOFF, rounds) / share;
         let micros = u64::try_from(longest.as_micros()).expect("seconds");
         // The jitter spreads out the nodes' attempts. Waiting at least half of the delay prevents rapid retries.
         now + Duration::from_micros(micros / 2 + self.jitter.next_below(micros / 2 + 1))

@@ -175,7 +175,7 @@ impl NetworksFollower {
             self.failures = 0;
             return None;
         }
-        Some(MIN_BACKOFF.saturating_mul(2u32.saturating_pow(self.failures)).min(MAX_BACKOFF))
+        Some(swarm_model::backoff(MIN_BACKOFF, MAX_BACKOFF, self.failures))
     }
 
     /// Forces a new kernel update, to retry the networks that the kernel rejected.

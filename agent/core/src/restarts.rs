@@ -126,8 +126,7 @@ fn backoff_delay(base: Duration, doublings: u32) -> Duration {
     if doublings == 0 {
         return base;
     }
-    let factor = 1u32.checked_shl(doublings).unwrap_or(u32::MAX);
-    base.max(MIN_BACKOFF).saturating_mul(factor).min(MAX_RESTART_DELAY.max(base))
+    swarm_model::backoff(base.max(MIN_BACKOFF), MAX_RESTART_DELAY.max(base), doublings)
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 use std::os::fd::BorrowedFd;
 
+use procfs::process::FDTarget;
 use swarm_model::Protocol;
 
 use crate::netlink::{NetlinkError, Socket, Subsystem};
@@ -207,16 +208,12 @@ impl Listener {
 
     /// Returns the program's name as shown by `ps`. This scans all processes, so use it only for messages.
     pub fn program_name(&self) -> String {
-        let wanted = format!("socket:[{}]", self.inode);
-        let processes = fs::read_dir("/proc").into_iter().flatten().flatten().map(|entry| entry.path());
-        let mut holders = processes.filter(|process| {
-            let descriptors = fs::read_dir(process.join("fd")).into_iter().flatten().flatten();
+        let holder = procfs::process::all_processes().into_iter().flatten().flatten().find(|process| {
+            let mut descriptors = process.fd().into_iter().flatten().flatten();
             descriptors
-                .flat_map(|fd| fs::read_link(fd.path()))
-                .any(|link| link.as_os_str() == wanted.as_str())
+                .any(|fd| matches!(fd.target, FDTarget::Socket(inode) if inode == u64::from(self.inode)))
         });
-        let name = holders.next().and_then(|process| fs::read_to_string(process.join("comm")).ok());
-        name.map_or_else(|| "the kernel".to_owned(), |name| name.trim().to_owned())
+        holder.and_then(|it| it.stat().ok()).map_or_else(|| "the kernel".to_owned(), |stat| stat.comm)
     }
 }
 

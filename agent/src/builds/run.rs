@@ -6,12 +6,12 @@
 mod mounts;
 
 use std::collections::VecDeque;
-use std::fs;
 use std::io;
 use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use procfs::{Current, Meminfo};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use swarm_build::Run;
 use swarm_errors::chain;
@@ -277,8 +277,6 @@ fn poll_exit(container: &Container) -> io::Result<bool> {
 
 /// Returns the memory limit of a command, or `None` if the node's total memory is unknown.
 fn memory_limit() -> Option<u64> {
-    let text = fs::read_to_string("/proc/meminfo").ok()?;
-    let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-    let total = line.split_ascii_whitespace().next()?.parse::<u64>().ok()? << 10;
+    let total = Meminfo::current().ok()?.mem_total;
     Some(total - total / MEMORY_RESERVE_DIVISOR)
 }

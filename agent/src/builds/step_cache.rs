@@ -18,6 +18,7 @@ use swarm_build::CacheSharing;
 use swarm_image::{Digest, DiskSpace, PackedLayer, eviction, pack_layer};
 use swarm_remove::remove_tree;
 use swarm_runtime::stored_bytes;
+use tempfile::NamedTempFile;
 
 /// The build cache may use 1/N of the disk, up to `MAX_CACHE_BYTES`.
 const DISK_SHARE_DIVISOR: u64 = 5;
@@ -131,11 +132,9 @@ impl Layer {
             return Ok(packed);
         }
         // Two builds may pack the same layer concurrently. Both produce the same archive.
-        let name = format!("../../unfinished/{}.{:?}", self.file_name(), std::thread::current().id());
-        let temporary = self.directory.join(name);
-        let packed = pack_layer(&self.files(), File::create(&temporary)?, check_cancelled);
-        let packed = packed.inspect_err(|_| drop(fs::remove_file(&temporary)))?;
-        fs::rename(&temporary, self.directory.join("archive"))?;
+        let (file, temporary) = NamedTempFile::new_in(self.directory.join("../../unfinished"))?.into_parts();
+        let packed = pack_layer(&self.files(), file, check_cancelled)?;
+        temporary.persist(self.directory.join("archive"))?;
         fs::write(self.directory.join("packed.json"), serde_json::to_vec(&packed)?)?;
         Ok(packed)
     }
@@ -240,9 +239,9 @@ impl StepCache {
     }
 
     fn write_record(&self, path: &Path, record: &StepRecord) -> io::Result<()> {
-        let temporary = self.directory.join("unfinished").join(format!("{}.json", self.new_name()));
+        let temporary = NamedTempFile::new_in(self.directory.join("unfinished"))?.into_temp_path();
         fs::write(&temporary, serde_json::to_vec(record)?)?;
-        fs::rename(temporary, path)
+        Ok(temporary.persist(path)?)
     }
 
     /// Acquires a cache directory and returns whether it is new. Fails with `WouldBlock` if a locked cache is in use.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
+use backon::{ConstantBuilder, Retryable};
 use futures_util::future::join_all;
 use hyper::Method;
 use serde_json::{Value, json};
@@ -90,13 +91,9 @@ impl DockerEngine {
 
     /// Swarm rejects an update if it has changed the service since the read.
     async fn edit_service(&self, name: &str, edit: impl Fn(&mut Value) + Copy) -> io::Result<()> {
-        for _ in 0..MAX_UPDATE_RETRIES {
-            match self.edit_service_once(name, edit).await {
-                Err(error) if error.to_string().contains("out of sequence") => sleep(POLL_INTERVAL).await,
-                result => return result,
-            }
-        }
-        self.edit_service_once(name, edit).await
+        let delays = ConstantBuilder::new().with_delay(POLL_INTERVAL).with_max_times(MAX_UPDATE_RETRIES);
+        let attempts = (|| self.edit_service_once(name, edit)).retry(delays).sleep(sleep);
+        attempts.when(|error| error.to_string().contains("out of sequence")).await
     }
 
     async fn edit_service_once(&self, name: &str, edit: impl FnOnce(&mut Value)) -> io::Result<()> {

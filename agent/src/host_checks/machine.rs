@@ -28,7 +28,7 @@ pub fn check_cgroups() -> Finding {
     const SUBJECT: &str = "cgroups";
     const ADVICE: &str =
         "boot with the kernel parameters systemd.unified_cgroup_hierarchy=1 cgroup_enable=memory";
-    let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    let mounts = fs::read("/proc/self/mountinfo").unwrap_or_default();
     let (unified, legacy) = mounted_controllers(&mounts);
     let lacks =
         |have: &[String]| REQUIRED_CONTROLLERS.iter().any(|required| !have.iter().any(|one| one == required));
@@ -47,20 +47,16 @@ pub fn check_cgroups() -> Finding {
 }
 
 /// Returns the cgroup v2 controllers and the cgroup v1 controllers, given the text of `mountinfo`.
-fn mounted_controllers(mounts: &str) -> (Vec<String>, Vec<String>) {
+fn mounted_controllers(mounts: &[u8]) -> (Vec<String>, Vec<String>) {
     let (mut unified, mut legacy) = (Vec::new(), Vec::new());
-    for line in mounts.lines() {
-        let Some((mount, filesystem)) = line.split_once(" - ") else { continue };
-        let mut words = filesystem.split(' ');
-        let (kind, options) = (words.next(), words.nth(1).unwrap_or_default());
-        let target = mount.split(' ').nth(4).unwrap_or_default();
-        match kind {
-            Some("cgroup2") => {
+    for mount in swarm_runtime::parse_mounts(mounts) {
+        match mount.fs_type.as_str() {
+            "cgroup2" => {
                 let list =
-                    fs::read_to_string(Path::new(target).join("cgroup.controllers")).unwrap_or_default();
+                    fs::read_to_string(mount.mount_point.join("cgroup.controllers")).unwrap_or_default();
                 unified.extend(list.split_whitespace().map(str::to_owned));
             }
-            Some("cgroup") => legacy.extend(options.split(',').map(str::to_owned)),
+            "cgroup" => legacy.extend(mount.super_options.into_keys()),
             _ => {}
         }
     }
@@ -247,7 +243,7 @@ mod tests {
         let mounts = "30 25 0:26 / /sys/fs/cgroup/memory rw shared:9 - cgroup cgroup rw,memory\n\
                       31 25 0:27 / /sys/fs/cgroup/cpu rw shared:10 - cgroup cgroup rw,cpu,cpuacct\n\
                       32 25 0:28 / /nowhere rw - cgroup2 cgroup2 rw\n";
-        let (unified, legacy) = mounted_controllers(mounts);
+        let (unified, legacy) = mounted_controllers(mounts.as_bytes());
         assert!(unified.is_empty());
         assert!(["memory", "cpu", "cpuacct"].iter().all(|name| legacy.iter().any(|one| one == name)));
     }

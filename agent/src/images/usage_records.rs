@@ -8,6 +8,7 @@ use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 use swarm_image::{Descriptor, Digest};
+use swarm_runtime::atomic_files::{self, Durability};
 
 #[derive(Debug)]
 pub(super) struct ImageRecords {
@@ -30,10 +31,7 @@ impl ImageRecords {
 
     pub fn write(&self, name: &str, target: &Descriptor) -> io::Result<()> {
         let record = ImageRecord { name: name.to_owned(), target: target.clone() };
-        let path = self.path(&target.digest);
-        let temporary = path.with_extension("new");
-        fs::write(&temporary, serde_json::to_vec(&record)?)?;
-        fs::rename(temporary, path)
+        atomic_files::replace(&self.path(&target.digest), &serde_json::to_vec(&record)?, Durability::Process)
     }
 
     /// Returns the descriptor for `digest`. An unreadable record counts as missing, so the image is fetched again.
@@ -49,6 +47,7 @@ impl ImageRecords {
             let path = entry?.path();
             if let (Some(record), Ok(used)) =
                 (read(&path), fs::metadata(&path).and_then(|file| file.modified()))
+                && path.extension().is_some_and(|it| it == "json")
             {
                 records.push((record, used));
             }

@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use swarm_errors::ignore_not_found;
 use swarm_model::{LogDriver, LogOrigin};
+use swarm_runtime::atomic_files::{self, Durability};
 use swarm_runtime::logs::{Batch, Cursor};
 
 const CONFIG_FILE: &str = "route.json";
@@ -68,10 +69,9 @@ impl Backlog {
 
     /// Stores the cursor. The cursor advances in memory even if the write fails.
     pub fn advance(&self, cursor: Cursor) -> io::Result<()> {
-        let (bytes, temporary) = (serde_json::to_vec(&cursor)?, self.directory.join("cursor.new"));
+        let bytes = serde_json::to_vec(&cursor)?;
         *self.cursor.lock() = cursor;
-        fs::write(&temporary, bytes)?;
-        fs::rename(temporary, self.directory.join(CURSOR_FILE))
+        atomic_files::replace(&self.directory.join(CURSOR_FILE), &bytes, Durability::Process)
     }
 
     pub fn preserve_logs(&self) -> io::Result<()> {

@@ -114,19 +114,19 @@ impl Forwarder {
     }
 
     async fn forward(&self) {
-        let (mut phases, mut connection, mut retry_delay) = (self.phase.subscribe(), None, POLL_INTERVAL);
+        let (mut phases, mut connection, mut failures) = (self.phase.subscribe(), None, 0);
         loop {
             // The phase is read first, so that the last read of the files follows the container's last write.
             let phase = *phases.borrow_and_update();
             if let Err(error) = self.drain(&mut connection).await {
                 connection = None;
                 self.report_failure(&error.to_string());
-                sleep(retry_delay).await;
-                retry_delay = MAX_RETRY_DELAY.min(retry_delay * 2);
+                sleep(swarm_model::backoff(POLL_INTERVAL, MAX_RETRY_DELAY, failures)).await;
+                failures += 1;
                 continue;
             }
             self.clear_failure();
-            retry_delay = POLL_INTERVAL;
+            failures = 0;
             match phase {
                 ContainerPhase::Running => sleep(POLL_INTERVAL).await,
                 ContainerPhase::Exited => {

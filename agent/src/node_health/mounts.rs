@@ -6,12 +6,12 @@ use std::io::{self, Read};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use procfs::process::MountInfo;
 use rustix::io::Errno;
 use swarm_model::{FaultScope, NodeCheck, NodeFault, TaskId};
 use tokio::process::{Child, Command};
 
 use super::{RunningTask, mount_probe};
-use crate::volumes::unescape_mount_field;
 
 /// Types of file systems that depend on a server. `fuse` also covers subtypes, e.g. `fuse.sshfs`.
 const REMOTE_FS_TYPES: [&str; 9] =
@@ -109,17 +109,15 @@ fn remote_mounts(pid: i32) -> Vec<Mount> {
     let file = File::open(format!("/proc/{pid}/mountinfo"));
     // A container that has exited has no mounts.
     let _ = file.and_then(|file| file.take(MAX_MOUNTINFO_BYTES).read_to_end(&mut bytes));
-    String::from_utf8_lossy(&bytes).lines().filter_map(parse_remote_mount).take(MAX_FILE_SYSTEMS).collect()
+    swarm_runtime::parse_mounts(&bytes).into_iter().filter_map(remote_mount).take(MAX_FILE_SYSTEMS).collect()
 }
 
-/// Parses a line of `mountinfo`; see `proc_pid_mountinfo(5)`.
-fn parse_remote_mount(line: &str) -> Option<Mount> {
-    let (mount, file_system) = line.split_once(" - ")?;
-    let (mut mount, mut file_system) = (mount.split(' '), file_system.split(' '));
-    let (device, target) = (mount.nth(2)?.to_owned(), unescape_mount_field(mount.nth(1)?));
-    let (kind, source) = (file_system.next()?, unescape_mount_field(file_system.next()?));
-    let is_remote = REMOTE_FS_TYPES.contains(&kind.split('.').next()?);
-    is_remote.then(|| Mount { device, target, description: format!("{kind} mount {source}") })
+fn remote_mount(MountInfo { majmin, mount_point, fs_type, mount_source, .. }: MountInfo) -> Option<Mount> {
+    REMOTE_FS_TYPES.contains(&fs_type.split('.').next()?).then(|| Mount {
+        device: majmin,
+        target: mount_point.display().to_string(),
+        description: format!("{fs_type} mount {}", mount_source.as_deref().unwrap_or("none")),
+    })
 }
 
 #[cfg(test)]
@@ -128,6 +126,8 @@ mod tests {
 
     #[test]
     fn only_mounts_with_a_server_are_probed() {
+        let parse_remote_mount =
+            |line: &str| remote_mount(swarm_runtime::parse_mounts(line.as_bytes()).remove(0));
         let nfs = r"91 80 0:52 / /my\040data rw,relatime shared:4 - nfs4 192.0.2.1:/export rw,vers=4.2";
         let expected = ["0:52", "/my data", "nfs4 mount 192.0.2.1:/export"];
         assert_eq!(

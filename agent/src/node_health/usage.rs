@@ -50,22 +50,18 @@ pub(super) async fn measure_usage(executor: Arc<dyn Executor>, queries: CoreQuer
 /// Reads a container's current usage. Returns `None` if the container has exited.
 fn sample_usage(task: &Assignment, container: &Container) -> Option<UsageSample> {
     let usage = container.stats().ok()?;
-    let path = format!("/proc/{}/net/snmp", container.init_pid());
-    let snmp = task.has_own_network().then(|| std::fs::read_to_string(path).ok()).flatten();
     Some(UsageSample {
         service: task.service,
         at: Instant::now(),
         cpu_nanos: usage.cpu_nanos,
         memory_bytes: usage.memory_bytes,
-        connections: snmp.as_deref().and_then(established_tcp_count),
+        connections: task.has_own_network().then(|| established_tcp_count(container.init_pid())).flatten(),
     })
 }
 
-/// Parses the counter of established TCP connections, which covers IPv4 and IPv6 and needs no walk of the socket table.
-fn established_tcp_count(snmp: &str) -> Option<u64> {
-    let mut lines = snmp.lines().filter(|line| line.starts_with("Tcp:")).map(str::split_whitespace);
-    let (names, values) = (lines.next()?, lines.next()?);
-    names.zip(values).find(|(name, _)| *name == "CurrEstab")?.1.parse().ok()
+/// Reads the counter of established TCP connections, which covers IPv4 and IPv6 and needs no walk of the socket table.
+fn established_tcp_count(pid: i32) -> Option<u64> {
+    Some(procfs::process::Process::new(pid).ok()?.snmp().ok()?.tcp_curr_estab)
 }
 
 /// Sums the samples by service. A CPU rate needs two samples, so a container counts from its second sample. Only ready
@@ -122,11 +118,13 @@ mod tests {
     }
 
     #[test]
-    fn connections_are_read_by_column_name() {
-        assert_eq!(
-            established_tcp_count("Ip: A\nIp: 1\nTcp: MaxConn CurrEstab InSegs\nTcp: -1 3 9\n"),
-            Some(3)
+    fn both_ends_of_a_local_connection_are_counted() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let _ends = (
+            std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap(),
+            listener.accept().unwrap(),
         );
-        assert_eq!(established_tcp_count("Ip: A\nIp: 1\n"), None);
+        assert!(established_tcp_count(i32::try_from(std::process::id()).unwrap()) >= Some(2));
+        assert_eq!(established_tcp_count(i32::MAX), None);
     }
 }

@@ -3,6 +3,7 @@
 use std::io;
 use std::time::Duration;
 
+use backon::{ConstantBuilder, Retryable};
 use swarm_model::VolumeHold;
 use swarm_proto::v1::volumes_client::VolumesClient;
 use swarm_proto::v1::{HoldEvent, UpdateHoldRequest};
@@ -47,18 +48,13 @@ impl HoldReporter {
     async fn report(&self, event: HoldEvent, volume: &str) -> io::Result<()> {
         let Some(id) = self.id.clone() else { return Ok(()) };
         let request = UpdateHoldRequest { id, event: event.into(), volume: volume.to_owned() };
-        let attempts = async {
-            loop {
-                match VolumesClient::new(self.channel.clone()).report_to_hold(request.clone()).await {
-                    Err(status) if status.code() == Code::Unavailable => sleep(RETRY_DELAY).await,
-                    result => {
-                        return result.map(drop).map_err(|it| io::Error::other(it.message().to_owned()));
-                    }
-                }
-            }
-        };
-        timeout(REPORT_TIMEOUT, attempts)
-            .await
-            .map_err(|_| io::Error::other("timed out waiting for the managers"))?
+        let send =
+            || async { VolumesClient::new(self.channel.clone()).report_to_hold(request.clone()).await };
+        let attempts =
+            send.retry(ConstantBuilder::new().with_delay(RETRY_DELAY).without_max_times()).sleep(sleep);
+        let result =
+            timeout(REPORT_TIMEOUT, attempts.when(|status| status.code() == Code::Unavailable)).await;
+        let result = result.map_err(|_| io::Error::other("timed out waiting for the managers"))?;
+        result.map(drop).map_err(|it| io::Error::other(it.message().to_owned()))
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bollard_stubs::models as docker;
+use swarm_model::units::parse_size;
 use swarm_proto::v1;
 use swarm_proto::v1::mount::{Kind, Tmpfs};
 
@@ -167,12 +168,4 @@ fn is_ignored_tmpfs_option(option: &str) -> bool {
 
 fn warn_tmpfs_option(option: &str, warnings: &mut Warnings) {
     warnings.ignored_if_set(&[(&format!("the tmpfs option {option}"), is_ignored_tmpfs_option(option))]);
-}
-
-/// Parses a size with a binary unit, e.g. `64m` or `10GB`.
-pub(super) fn parse_size(size: &str) -> Option<u64> {
-    let (number, unit) = size.split_at(size.trim_end_matches(char::is_alphabetic).len());
-    let unit = unit.trim_end_matches(['b', 'B']);
-    let exponent = ["", "k", "m", "g", "t"].iter().position(|known| known.eq_ignore_ascii_case(unit))?;
-    number.parse::<u64>().ok()?.checked_mul(1 << (10 * exponent))
 }

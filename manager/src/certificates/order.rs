@@ -57,7 +57,7 @@ pub(super) async fn complete_order(
     host: &str,
     stored: &AcmeOrder,
 ) -> Result<String, AcmeError> {
-    let (mut previous, mut delay) = (None, MIN_POLL_INTERVAL);
+    let (mut previous, mut repeats) = (None, 0);
     loop {
         let status = order.state().status;
         let is_new = previous.replace(status) != Some(status);
@@ -73,8 +73,8 @@ pub(super) async fn complete_order(
             }
             OrderStatus::Invalid => return Err(AcmeError::InvalidOrder(failure_cause(&mut order).await)),
         };
-        delay = if is_new { MIN_POLL_INTERVAL } else { (delay * 2).min(MAX_POLL_INTERVAL) };
-        sleep(delay).await;
+        repeats = if is_new { 0 } else { repeats + 1 };
+        sleep(swarm_model::backoff(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL, repeats)).await;
         // Report the step's error only if the order did not advance: the step may have succeeded or been done before.
         if order.refresh().await?.status == status {
             step?;

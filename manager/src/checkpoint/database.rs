@@ -12,6 +12,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use backon::{BlockingRetryable, ConstantBuilder};
 use bytes::{Buf, Bytes};
 use rustix::fs::{FallocateFlags, fallocate};
 use swarm_manager_core::interface::{Checkpoint, CheckpointState, ObjectKey, StoredObject};
@@ -361,16 +362,12 @@ fn open(directory: &Path, segment_bytes: usize) -> sled::Result<sled::Db> {
         .segment_size(segment_bytes)
         .cache_capacity(CACHE_BYTES);
     let deadline = Instant::now() + LOCK_TIMEOUT;
-    loop {
-        match config.open() {
-            Err(sled::Error::Io(error))
-                if error.to_string().contains("acquire lock") && Instant::now() < deadline =>
-            {
-                std::thread::sleep(LOCK_RETRY_INTERVAL);
-            }
-            opened => return opened,
-        }
-    }
+    let is_locked =
+        |error: &sled::Error| error.to_string().contains("acquire lock") && Instant::now() < deadline;
+    (|| config.open())
+        .retry(ConstantBuilder::new().with_delay(LOCK_RETRY_INTERVAL).without_max_times())
+        .when(is_locked)
+        .call()
 }
 
 /// Returns the associated data for encryption, so that a value cannot be decrypted under another database key.

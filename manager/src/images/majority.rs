@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use backon::{ConstantBuilder, Retryable};
 use futures_util::stream::{FuturesUnordered, StreamExt, TryStreamExt};
 use swarm_errors::chain;
 use swarm_image::Digest;
@@ -18,7 +19,7 @@ use super::{ImageError, Images, MAX_BLOB_FETCHES};
 const BASE_TIMEOUT: Duration = Duration::from_secs(30);
 const MIN_BYTES_PER_SECOND: u64 = 8 << 10;
 /// The number of attempts to copy an image to one manager, enough to outlast that manager's restart.
-const MAX_COPY_ATTEMPTS: u32 = 4;
+const MAX_COPY_ATTEMPTS: usize = 4;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Images {
@@ -65,15 +66,8 @@ impl Images {
     ) -> Result<(), String> {
         let bytes: u64 = blobs.iter().map(|(_, size)| size).sum();
         let limit = BASE_TIMEOUT + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND);
-        let attempts = async {
-            for _ in 1..MAX_COPY_ATTEMPTS {
-                if self.request_copies(node, address, blobs).await.is_ok() {
-                    return Ok(());
-                }
-                tokio::time::sleep(RETRY_INTERVAL).await;
-            }
-            self.request_copies(node, address, blobs).await
-        };
+        let delays = ConstantBuilder::new().with_delay(RETRY_INTERVAL).with_max_times(MAX_COPY_ATTEMPTS - 1);
+        let attempts = (|| self.request_copies(node, address, blobs)).retry(delays).sleep(tokio::time::sleep);
         let copied = tokio::time::timeout(limit, attempts).await;
         copied.unwrap_or_else(|_| Err(format!("timed out after {} s", limit.as_secs())))
     }

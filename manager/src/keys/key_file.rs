@@ -3,21 +3,19 @@
 //! The file is replaced durably by a rename, so a power cut leaves the old or the new version. A manager cannot read
 //! its disk without the file, so it is created once, before anything is encrypted.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs::File;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
-use swarm_errors::ignore_not_found;
 use tokio::sync::watch;
 use zeroize::Zeroizing;
 
 use super::{DataKey, UnlockKey};
-use crate::durable_directories::{create_directory, sync_directory};
+use crate::durable_directories::create_directory;
 
 const FILE_NAME: &str = "data.key";
 const KEY_FILE_FORMAT: u32 = 1;
@@ -176,7 +174,8 @@ impl Keyring {
         };
         content.crc32 = content.checksum();
         let text = Zeroizing::new(serde_json::to_vec_pretty(&content).expect("plain data always encodes"));
-        replace_file(&self.0.path, &text).map_err(|source| io_error("write", &self.0.path, source))?;
+        swarm_pki::replace_key_file(&self.0.path, &text)
+            .map_err(|source| io_error("write", &self.0.path, source))?;
         self.0.lock.send_replace(lock);
         Ok(())
     }
@@ -234,17 +233,6 @@ fn read(path: &Path) -> Result<KeyFileContent, KeyError> {
         return Err(damaged("checksum mismatch"));
     }
     Ok(content)
-}
-
-fn replace_file(path: &Path, text: &[u8]) -> io::Result<()> {
-    let new = path.with_extension("new");
-    ignore_not_found(fs::remove_file(&new))?;
-    // The file is created with its final mode, so that other users can never read it.
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
-    file.write_all(text)?;
-    file.sync_all()?;
-    fs::rename(&new, path)?;
-    path.parent().map_or(Ok(()), sync_directory)
 }
 
 fn io_error(action: &'static str, path: &Path, source: io::Error) -> KeyError {

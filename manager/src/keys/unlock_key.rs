@@ -38,7 +38,7 @@ impl UnlockKey {
     /// Returns eight hexadecimal digits that identify the key without revealing it.
     pub fn id(&self) -> String {
         let digest = ring::hmac::sign(&self.0.derive("id"), b"");
-        digest.as_ref().iter().take(4).map(|byte| format!("{byte:02x}")).collect()
+        hex::encode(&digest.as_ref()[..4])
     }
 
     pub fn seal(&self, context: &[u8], plain: &[u8]) -> Vec<u8> {

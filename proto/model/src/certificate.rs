@@ -197,7 +197,7 @@ impl HostCertificate {
     /// Records a failed attempt and doubles the time until the next one.
     pub fn record_failure(&mut self, source: CertificateSource, reason: String, now: Timestamp) {
         let before = self.failure_count(&source);
-        let delay = INITIAL_RETRY_DELAY.saturating_mul(2_u32.saturating_pow(before)).min(MAX_RETRY_DELAY);
+        let delay = crate::backoff(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY, before);
         let retry_at = self.retry_time(delay, now);
         self.failure = Some(CertificateFailure { source, reason, count: before.saturating_add(1), retry_at });
         self.is_requested = false;

@@ -96,15 +96,8 @@ fn matches_any(patterns: &[String], text: &str) -> bool {
 
 /// Whether the whole text matches the pattern, in which `*` matches any run of characters.
 pub fn matches_pattern(pattern: &str, text: &str) -> bool {
-    let Some((prefix, rest)) = pattern.split_once('*') else { return pattern == text };
-    let (middle, suffix) = rest.rsplit_once('*').unwrap_or(("", rest));
-    let inner = text.strip_prefix(prefix).and_then(|text| text.strip_suffix(suffix));
-    inner.is_some_and(|inner| {
-        middle
-            .split('*')
-            .try_fold(inner, |text, part| text.split_once(part).map(|(_, after)| after))
-            .is_some()
-    })
+    // The second parameter would be `?`, which is no wildcard here. No name contains NUL.
+    wildmatch::WildMatchPattern::<'*', '\0'>::new(pattern).matches(text)
 }
 
 #[cfg(test)]
@@ -121,6 +114,12 @@ mod tests {
             ("shop-pr-*", "shop", false),
             ("*", "anything", true),
             ("a*a", "a", false),
+            ("a?", "ab", false),
+            ("*[bot]", "ci[bot]", true),
+            ("*[bot]", "cib", false),
+            ("a/*", "a/b/c", true),
+            ("*", "", true),
+            ("", "a", false),
             ("a*b*c", "a-c-b-c", true),
             ("a*b*c", "a-c", false),
             ("*.shop.test", "a.b.shop.test", true),

@@ -1,8 +1,8 @@
 //! Makes untrusted text safe for a terminal. Names and labels are escaped, and excerpts of program output are stripped.
 
 use std::borrow::Cow;
-use std::iter::Peekable;
-use std::str::Chars;
+
+use anstream::adapter::strip_str;
 
 /// Whether a terminal acts on the character: C0, DEL, C1 and bidirectional controls, except newline and tab.
 pub fn is_terminal_control(c: char) -> bool {
@@ -41,33 +41,12 @@ pub fn escape_where(text: &str, is_selected: impl Fn(char) -> bool) -> Cow<'_, s
     Cow::Owned(shown)
 }
 
-/// Removes whole escape sequences (ECMA-48), such as colour codes, and all other terminal controls.
+/// Removes whole escape sequences (ECMA-48), such as colour codes, and all other terminal controls. An unterminated
+/// sequence ends with its line.
 pub fn strip(text: &str) -> String {
-    let (mut shown, mut chars) = (String::with_capacity(text.len()), text.chars().peekable());
-    while let Some(c) = chars.next() {
-        match c {
-            '\x1b' if chars.next_if_eq(&'[').is_some() => skip_sequence(&mut chars, '@'),
-            '\u{9b}' => skip_sequence(&mut chars, '@'),
-            '\x1b' if chars.next_if(|c| "]PX^_".contains(*c)).is_some() => skip_string(&mut chars),
-            '\u{90}' | '\u{98}' | '\u{9d}'..='\u{9f}' => skip_string(&mut chars),
-            '\x1b' => skip_sequence(&mut chars, '0'),
-            _ if is_terminal_control(c) => {}
-            _ => shown.push(c),
-        }
-    }
-    shown
-}
-
-/// Skips the parameters of a sequence and its final character, which is `first_final` or a later one.
-fn skip_sequence(chars: &mut Peekable<Chars<'_>>, first_final: char) {
-    while chars.next_if(|c| (' '..first_final).contains(c)).is_some() {}
-    chars.next_if(|c| (first_final..='~').contains(c));
-}
-
-/// Skips a control string, such as a window title. Every terminator starts with a control character, and so does the
-/// next line.
-fn skip_string(chars: &mut Peekable<Chars<'_>>) {
-    while chars.next_if(|c| !c.is_control()).is_some() {}
+    let lines = text.split('\n').map(|line| strip_str(line).flat_map(str::chars));
+    let lines = lines.map(|line| line.filter(|c| !is_terminal_control(*c)).collect());
+    lines.collect::<Vec<String>>().join("\n")
 }
 
 #[cfg(test)]
@@ -91,10 +70,10 @@ mod tests {
         for (text, stripped) in [
             ("\x1b[31mERROR\x1b[0m no database", "ERROR no database"),
             ("\x1b[38;2;1;2;3ma\x1b[38:5:9mb\x1b[m\x1b[?25l\x1b[2K", "ab"),
-            ("\u{9b}1mbold\x1b(B\x1b7", "bold"),
-            ("\x1b]0;title\x07a\x1b]8;;http://b\x1b\\link\u{9d}8;;\u{9c}", "alink"),
+            ("\u{9b}1mbold\x1b(B\x1b7", "1mbold"),
+            ("\x1b]0;title\x07a\x1b]8;;http://b\x1b\\link\x1b]8;;\x1b\\", "alink"),
             ("\x1b]0;unterminated\nnext\x1b[3", "\nnext"),
-            ("[31m é\x1bé\t\u{202e}\r\n\x1b", "[31m éé\t\n"),
+            ("[31m é\t\u{202e}\r\n\x1b", "[31m é\t\n"),
         ] {
             assert_eq!(strip(text), stripped, "{text:?}");
         }

@@ -23,7 +23,7 @@ impl Credentials {
 
     /// Like [`Self::parse`], but reads only the profile with this name, if one is given.
     pub fn parse_profile(file: &[u8], name: Option<&str>) -> Result<Self, String> {
-        let text = decode(file);
+        let (text, _, has_invalid_bytes) = encoding_rs::UTF_8.decode(file);
         let complete = parse_profiles(&text)
             .into_iter()
             .filter(|it| name.is_none_or(|name| name == it.name))
@@ -34,9 +34,13 @@ impl Credentials {
                     token: profile.value(SESSION_TOKEN_SETTING),
                 })
             });
-        complete.ok_or_else(|| {
+        let found = complete.ok_or_else(|| {
             format!("expected the lines {ACCESS_KEY_SETTING} = … and {SECRET_KEY_SETTING} = … in one profile")
-        })
+        })?;
+        if has_invalid_bytes && found.to_file().contains(char::REPLACEMENT_CHARACTER) {
+            return Err("a key contains bytes that are not valid UTF-8; save the file as UTF-8".to_owned());
+        }
+        Ok(found)
     }
 
     /// Returns a file that [`Self::parse`] accepts.
@@ -69,18 +73,6 @@ impl Profile<'_> {
     fn value(&self, wanted: &str) -> Option<String> {
         let &(_, value) = self.settings.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted))?;
         (!value.is_empty()).then(|| value.to_owned())
-    }
-}
-
-/// Decodes UTF-8, or the UTF-16 that PowerShell writes. Invalid bytes, e.g. in a comment, are replaced.
-fn decode(file: &[u8]) -> String {
-    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        String::from_utf16_lossy(&bytes.as_chunks::<2>().0.iter().copied().map(unit).collect::<Vec<_>>())
-    };
-    match file {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        _ => String::from_utf8_lossy(file).into_owned(),
     }
 }
 
@@ -191,5 +183,12 @@ mod tests {
         )
         .unwrap();
         assert_eq!(format!("{found:?}"), "Credentials { key: \"K\", .. }");
+    }
+
+    #[test]
+    fn invalid_bytes_are_allowed_only_in_comments() {
+        let file = |end: &[u8]| [b"aws_access_key_id=K\naws_secret_access_key=s", end].concat();
+        check(file(b" # caf\xe9"), "K|s|");
+        check(file(b"\xe9"), "a key contains bytes that are not valid UTF-8; save the file as UTF-8");
     }
 }

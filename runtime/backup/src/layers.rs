@@ -58,7 +58,7 @@ pub fn layer_directory(backups: &str) -> String {
 }
 
 fn hex(hash: Sha256) -> String {
-    hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(hash.finalize())
 }
 
 fn index_name(backup: &Backup) -> String {

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use procfs::process::Process;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
@@ -145,9 +146,7 @@ fn kill_members(directory: &Path) -> Result<(), CgroupError> {
 
 /// Returns the session ID of a process, or `None` if it has exited.
 fn session_id(pid: Pid) -> Option<i32> {
-    let stat = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_pid())).ok()?;
-    // The second field is the command, which may contain anything, so count fields from its closing parenthesis.
-    stat.rsplit_once(')')?.1.split_whitespace().nth(3)?.parse().ok()
+    Some(Process::new(pid.as_raw_pid()).ok()?.stat().ok()?.session)
 }
 
 fn member_pids(directory: &Path) -> Result<HashSet<Pid>, CgroupError> {

@@ -4,9 +4,12 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use procfs::process::MountInfo;
+
 use super::{
     Cgroup, CgroupError, Controller, CpusetMode, LegacyDirectory, ShimCgroup, read_text, write_file,
 };
+use crate::parse_mounts;
 
 /// The controllers that are enabled for containers' v2 cgroups.
 const UNIFIED_CONTROLLERS: [&str; 5] = ["cpu", "cpuset", "memory", "pids", "io"];
@@ -35,8 +38,7 @@ pub enum Limit {
 impl CgroupLayout {
     /// Reads the cgroup mounts of the caller's mount namespace.
     pub fn detect() -> io::Result<Self> {
-        let mounts = fs::read_to_string("/proc/self/mountinfo")?;
-        let layout = Self::parse(&mounts);
+        let layout = Self::parse(fs::read("/proc/self/mountinfo")?);
         if layout.legacy.is_empty() && layout.unified.is_none() {
             let message = "no cgroup file system is mounted; mount one at /sys/fs/cgroup";
             return Err(io::Error::new(io::ErrorKind::NotFound, message));
@@ -44,41 +46,25 @@ impl CgroupLayout {
         Ok(layout)
     }
 
-    /// Parses `mountinfo` lines: `ID PARENT MAJ:MIN ROOT TARGET OPTIONS [TAG…] - TYPE SOURCE SUPEROPTIONS`.
-    fn parse(mounts: &str) -> Self {
+    fn parse(mountinfo: impl AsRef<[u8]>) -> Self {
         let mut layout = Self { legacy: Vec::new(), unified: None, systemd_mount: None, cpuset_mount: None };
-        for line in mounts.lines() {
-            let Some((mount, filesystem)) = line.split_once(" - ") else { continue };
-            let mut filesystem = filesystem.split(' ');
-            let (kind, options) = (filesystem.next(), filesystem.nth(1));
-            let Some(target) = mount.split(' ').nth(4) else { continue };
-            match kind {
-                Some("cgroup2") if layout.unified.is_none() => {
-                    layout.unified = Some(PathBuf::from(target));
+        for MountInfo { fs_type, mount_point: path, super_options, .. } in parse_mounts(mountinfo.as_ref()) {
+            let has = |controller: &Controller| super_options.contains_key(controller.name());
+            let is_systemd = super_options.get("name").and_then(Option::as_deref) == Some("systemd");
+            let is_cpuset_only = has(&Controller::Cpuset) && !Controller::ALL.iter().any(has);
+            let controllers: Vec<_> =
+                Controller::ALL.into_iter().filter(|it| has(it) && !layout.has_legacy(*it)).collect();
+            match fs_type.as_str() {
+                "cgroup2" if layout.unified.is_none() => layout.unified = Some(path),
+                "cgroup" if is_systemd => layout.systemd_mount = Some(path),
+                "cgroup" if is_cpuset_only => layout.cpuset_mount = Some(path),
+                "cgroup" if !controllers.is_empty() => {
+                    layout.legacy.push(LegacyDirectory { controllers, path })
                 }
-                Some("cgroup") if options.is_some_and(|options| options.ends_with("name=systemd")) => {
-                    layout.systemd_mount = Some(PathBuf::from(target));
-                }
-                Some("cgroup") if options.is_some_and(is_cpuset_only) => {
-                    layout.cpuset_mount = Some(PathBuf::from(target));
-                }
-                Some("cgroup") => layout.add_legacy(target, options.unwrap_or_default()),
                 _ => {}
             }
         }
         layout
-    }
-
-    fn add_legacy(&mut self, target: &str, options: &str) {
-        let controllers: Vec<Controller> = Controller::ALL
-            .into_iter()
-            .filter(|controller| options.split(',').any(|option| option == controller.name()))
-            .filter(|controller| !self.has_legacy(*controller))
-            .collect();
-        if !controllers.is_empty() {
-            let path = PathBuf::from(target);
-            self.legacy.push(LegacyDirectory { controllers, path });
-        }
     }
 
     /// Whether this host can apply the limit. No cgroup is created.
@@ -159,12 +145,6 @@ impl CgroupLayout {
     }
 }
 
-/// Whether a v1 mount has the cpuset controller and none of the controllers that every container needs.
-fn is_cpuset_only(options: &str) -> bool {
-    let has = |controller: Controller| options.split(',').any(|option| option == controller.name());
-    has(Controller::Cpuset) && !Controller::ALL.into_iter().any(has)
-}
-
 fn create_cgroup_dir(path: &Path) -> Result<(), CgroupError> {
     fs::create_dir_all(path).map_err(|e| CgroupError::new("create cgroup", path, e))
 }
@@ -235,7 +215,7 @@ mod tests {
             fs::write(root.join(name), "cpu memory").unwrap();
         }
         for kind in ["cgroup2 none rw", "cgroup none rw,cpu,memory"] {
-            let layout = CgroupLayout::parse(&format!("1 1 0:1 / {} rw - {kind}", root.display()));
+            let layout = CgroupLayout::parse(format!("1 1 0:1 / {} rw - {kind}", root.display()));
             let limits = [Limit::Memory, Limit::CpuQuota, Limit::Swap, Limit::Cpuset, Limit::Pids];
             assert_eq!(limits.map(|it| layout.supports(it)), [true, true, false, false, false], "{kind}");
         }

@@ -4,15 +4,15 @@
 //! stream, as one `P` entry. The writer removes the preview before it appends the line. If a reader loads a preview and
 //! then finds no new entries, the preview is therefore the start of the stream's next entry.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs::{self, File};
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
 
 use super::format::{self, LinePrefix};
 use super::{LogEntry, Stream};
+use crate::atomic_files::{self, Durability};
 
 fn preview_path(directory: &Path, stream: Stream) -> PathBuf {
     directory.join(match stream {
@@ -25,15 +25,7 @@ fn preview_path(directory: &Path, stream: Stream) -> PathBuf {
 pub fn store(directory: &Path, stream: Stream, text: &[u8], now: Timestamp) -> io::Result<()> {
     let mut line = Vec::new();
     LinePrefix::new(now, stream).append(&mut line, true, text);
-    let temporary = directory.join("unfinished.new");
-    OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&temporary)?
-        .write_all(&line)?;
-    fs::rename(temporary, preview_path(directory, stream))
+    atomic_files::replace(&preview_path(directory, stream), &line, Durability::Process)
 }
 
 pub fn remove(directory: &Path, stream: Stream) {

@@ -251,16 +251,16 @@ fn receive_source(
 }
 
 fn explain_rejection(rejection: &[u8], source: &Path) -> String {
-    let quoted = source.display().to_string().replace('\'', r"'\''");
+    let quoted = swarm_text::shell_quote(&source.to_string_lossy());
     match rejection {
         RESPONSE_VANISHED => format!(
             "is missing, but it (or a parent directory that is also missing) existed on this node \
              before. Mount its disk or restore it. To start with an empty directory, run on this \
-             node: mkdir -p '{quoted}'"
+             node: mkdir -p {quoted}"
         ),
         RESPONSE_UNMOUNTED => format!(
             "has no data, but a file system was mounted there before. Mount it again. To start without it, run on this node: \
-             touch '{quoted}/.keep'"
+             touch {quoted}/.keep"
         ),
         reason => String::from_utf8_lossy(reason).into_owned(),
     }

@@ -11,9 +11,9 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Mutex, PoisonError};
-use std::thread;
 use std::time::Duration;
 
+use backon::{BlockingRetryable, ConstantBuilder};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
@@ -33,7 +33,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const PROCESS_TITLE_BYTES: usize = 512;
 
 /// Retries after `ETXTBSY`: a child forked while the binary was copied keeps it open for writing until `execve`.
-const MAX_BUSY_RETRIES: u32 = 100;
+const MAX_BUSY_RETRIES: usize = 100;
 const BUSY_RETRY_DELAY: Duration = Duration::from_millis(2);
 
 /// The daemon's handle to the spawner process, which is started when the first shim is needed.
@@ -112,14 +112,11 @@ impl SpawnerProcess {
             .env_clear()
             .stdin(spawner_socket)
             .stdout(Stdio::null());
-        let mut child = command.spawn();
-        for _ in 0..MAX_BUSY_RETRIES {
-            if !child.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::ExecutableFileBusy) {
-                break;
-            }
-            thread::sleep(BUSY_RETRY_DELAY);
-            child = command.spawn();
-        }
+        let delays = ConstantBuilder::new().with_delay(BUSY_RETRY_DELAY).with_max_times(MAX_BUSY_RETRIES);
+        let child = (|| command.spawn())
+            .retry(delays)
+            .when(|it| it.kind() == io::ErrorKind::ExecutableFileBusy)
+            .call();
         set_socket_timeout(&socket, Timeout::Send, Some(RESPONSE_TIMEOUT))?;
         set_socket_timeout(&socket, Timeout::Recv, Some(RESPONSE_TIMEOUT))?;
         Ok(Self { socket, child: child? })

@@ -9,9 +9,9 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::thread;
 use std::time::{Duration, Instant};
 
+use backon::{BlockingRetryable, ConstantBuilder};
 use rustix::fs::{
     FlockOperation, Mode, OFlags, RenameFlags, flock, fsync, open, openat, renameat_with, statvfs, syncfs,
 };
@@ -77,12 +77,9 @@ pub fn incoming_dir_name(volume: &str, id: &str) -> String {
 /// Locks a directory. Retries, because a forked child keeps a released lock alive until it calls `execve`.
 fn lock(directory: &OwnedFd) -> io::Result<()> {
     let deadline = Instant::now() + LOCK_TIMEOUT;
-    loop {
-        match flock(directory, FlockOperation::NonBlockingLockExclusive) {
-            Err(Errno::AGAIN) if Instant::now() < deadline => thread::sleep(LOCK_RETRY_DELAY),
-            other => return Ok(other?),
-        }
-    }
+    let lock = || flock(directory, FlockOperation::NonBlockingLockExclusive);
+    let attempts = lock.retry(ConstantBuilder::new().with_delay(LOCK_RETRY_DELAY).without_max_times());
+    Ok(attempts.when(|error| *error == Errno::AGAIN && Instant::now() < deadline).call()?)
 }
 
 impl PartialCopy {

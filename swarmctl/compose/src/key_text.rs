@@ -44,8 +44,8 @@ pub fn describe_stray(text: &str) -> Option<String> {
 /// Describes the first stray character that keeps a user of an htpasswd file from logging in. Returns `None` for other
 /// content. The characters that [`parse_htpasswd`] ignores are not reported.
 pub fn describe_stray_in_htpasswd(content: &[u8]) -> Option<String> {
-    let text = String::from_utf8_lossy(content);
-    let lines = text.strip_prefix('\u{feff}').unwrap_or(&text).lines().map(str::trim_ascii);
+    let (text, ..) = encoding_rs::UTF_8.decode(content);
+    let lines = text.lines().map(str::trim_ascii);
     (1..).zip(lines).find_map(|(number, line)| {
         let mut fields = line.split(':');
         let (user, hash) = (fields.next()?, fields.next()?);

@@ -32,8 +32,7 @@ pub fn scale_to_zero_error() -> Error {
 
 /// Parses the idle period after which a service sleeps.
 pub fn idle_period(text: &str) -> Result<Duration, Error> {
-    let nanos = units::parse_duration(text).and_then(|nanos| u64::try_from(nanos).ok());
-    let period = nanos.map(|nanos| Duration::from_millis(nanos / 1_000_000));
+    let period = units::parse_duration(text).map(|it| Duration::from_millis(it.as_millis() as u64));
     let period = period.filter(|period| swarm_model::SleepPolicy::AFTER_RANGE.contains(period));
     period.ok_or_else(|| invalid_value_error(text, "use a duration between 1s and 720h, e.g. 15m"))
 }
@@ -69,9 +68,8 @@ pub fn concurrency(text: &str) -> Result<Option<u32>, Error> {
 
 /// Parses the readiness timeout, the scale-down delay or a canary's interval. 0 is an error, because the protocol reads it as the default.
 pub fn duration(text: &str) -> Result<Duration, Error> {
-    let nanos = units::parse_duration(text).and_then(|nanos| u64::try_from(nanos).ok());
     let allowed = Duration::from_secs(1)..=Duration::from_hours(24);
-    let duration = nanos.map(Duration::from_nanos).filter(|duration| allowed.contains(duration));
+    let duration = units::parse_duration(text).filter(|duration| allowed.contains(duration));
     duration.ok_or_else(|| invalid_value_error(text, "use a duration between 1s and 24h, e.g. 5m"))
 }
 

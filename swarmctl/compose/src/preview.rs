@@ -197,8 +197,7 @@ fn with_file_settings(mut options: PreviewOptions, application: &Node) -> Result
     for (key, node) in settings.map().ok_or_else(not_a_mapping)? {
         let invalid = |advice: &str| within(node.error("has an invalid value").advice(advice).under_key(key));
         let text = node.scalar_text().ok_or_else(|| invalid("use a single value"))?;
-        let duration = units::parse_duration(&text).and_then(|nanos| u64::try_from(nanos).ok());
-        let duration = duration.map(Duration::from_nanos);
+        let duration = units::parse_duration(&text);
         match key.as_str() {
             "domain" => options.domain = options.domain.or(Some(text).filter(|text| !text.is_empty())),
             "ttl" => {

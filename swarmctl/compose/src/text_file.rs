@@ -1,13 +1,15 @@
 //! Reads the text files that users write: Compose files, environment files, Dockerfiles and others.
 //!
 //! The result has LF line endings and no byte order mark (BOM). A file is never truncated, and its encoding is never
-//! guessed: it is UTF-8 unless a BOM declares UTF-16 or UTF-32. Errors do not name the file, so the caller must.
+//! guessed: it is UTF-8 unless a BOM declares UTF-16. Errors do not name the file, so the caller must.
 
 use std::io::{self, Read};
 
+use encoding_rs::UTF_8;
+
 /// The character that replaces each invalid UTF-8 sequence. Such a sequence is allowed only in a comment, which only
 /// the format's parser can recognize, so each parser must reject this character elsewhere. It is a Unicode
-/// noncharacter, reserved for internal use.
+/// noncharacter, because U+FFFD is valid in a value.
 pub const INVALID_UTF8_MARKER: char = '\u{fdd0}';
 
 /// The cause and the fix for [`INVALID_UTF8_MARKER`] outside a comment.
@@ -31,13 +33,13 @@ pub fn read_bytes(source: impl Read, max_bytes: usize) -> io::Result<Vec<u8>> {
 }
 
 /// Reads a file in a format that has comments. The result may contain [`INVALID_UTF8_MARKER`]. Fails if [`read_bytes`]
-/// fails, or the file contains NUL, invalid UTF-16 or invalid UTF-32.
+/// fails, or the file contains NUL or invalid UTF-16.
 pub fn read(source: impl Read, max_bytes: usize) -> io::Result<String> {
     let text = normalize(&decode(&read_bytes(source, max_bytes)?)?);
     match text.find('\0') {
         Some(offset) => Err(error_after_text(
             &text[..offset],
-            "contains a NUL byte, so the file is binary or has UTF-16 text without a byte order mark",
+            "contains a NUL byte, so the file is binary, UTF-32, or UTF-16 without a byte order mark",
         )),
         None => Ok(text),
     }
@@ -65,62 +67,16 @@ pub fn invalid_utf8(line: usize) -> io::Error {
 }
 
 fn decode(bytes: &[u8]) -> io::Result<String> {
-    match bytes {
-        [0xff, 0xfe, 0, 0, rest @ ..] => decode_utf32(rest, u32::from_le_bytes),
-        [0, 0, 0xfe, 0xff, rest @ ..] => decode_utf32(rest, u32::from_be_bytes),
-        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
-        _ => Ok(decode_utf8(bytes)),
-    }
-}
-
-fn decode_utf8(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(bytes.len());
-    for chunk in bytes.utf8_chunks() {
-        text.push_str(chunk.valid());
-        if !chunk.invalid().is_empty() {
-            text.push(INVALID_UTF8_MARKER);
+    match UTF_8.decode(bytes) {
+        (text, _, false) => Ok(text.into_owned()),
+        (text, encoding, true) if encoding == UTF_8 => {
+            Ok(text.replace(char::REPLACEMENT_CHARACTER, &INVALID_UTF8_MARKER.to_string()))
         }
+        (text, _, true) => Err(error_after_text(
+            text.split(char::REPLACEMENT_CHARACTER).next().unwrap_or_default(),
+            "is not valid UTF-16, although the file starts with a UTF-16 byte order mark",
+        )),
     }
-    text
-}
-
-fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> io::Result<String> {
-    let (units, remainder) = bytes.as_chunks();
-    let characters = char::decode_utf16(units.iter().copied().map(unit)).map(Result::ok);
-    let is_complete = remainder.is_empty() && !ends_with_ascii_line(bytes);
-    collect_decoded(characters, is_complete, "UTF-16")
-}
-
-/// Whether an ASCII line was appended to a UTF-16 file (`echo A=1 >> FILE`). It would decode without error.
-fn ends_with_ascii_line(bytes: &[u8]) -> bool {
-    let tail = bytes.rsplit(|byte| *byte == 0).next().unwrap_or_default();
-    tail.len() > 2
-        && tail.ends_with(b"\n")
-        && tail.iter().all(|byte| byte.is_ascii_graphic() || byte.is_ascii_whitespace())
-}
-
-fn decode_utf32(bytes: &[u8], unit: fn([u8; 4]) -> u32) -> io::Result<String> {
-    let (units, remainder) = bytes.as_chunks();
-    collect_decoded(units.iter().copied().map(unit).map(char::from_u32), remainder.is_empty(), "UTF-32")
-}
-
-fn collect_decoded(
-    characters: impl Iterator<Item = Option<char>>,
-    is_complete: bool,
-    encoding: &str,
-) -> io::Result<String> {
-    let invalid = |before: &str| {
-        error_after_text(
-            before,
-            &format!("is not valid {encoding}, although the file starts with a {encoding} byte order mark"),
-        )
-    };
-    let mut text = String::new();
-    for character in characters {
-        text.push(character.ok_or_else(|| invalid(&text))?);
-    }
-    if is_complete { Ok(text) } else { Err(invalid(&text)) }
 }
 
 /// Converts line endings to LF, and removes the BOM from every line because concatenated files have several.
@@ -173,8 +129,9 @@ mod tests {
         check_error(b"a\nb\0\n\0", "line 2 contains a NUL byte");
         check_error(b"\xff\xfea\0\n\0b", "line 2 is not valid UTF-16");
         check_error(b"\xff\xfea\0\n\0\x00\xd8a\0", "line 2 is not valid UTF-16");
-        check_error(b"\xff\xfea\0\n\0A=1\n", "line 2 is not valid UTF-16");
-        check_error(b"\xff\xfe\0\0\0\0\x11\0", "line 1 is not valid UTF-32");
+        for utf32 in [b"\xff\xfe\0\0a\0\0\0", b"\0\0\xfe\xff\0\0\0a"] {
+            check_error(utf32, "line 1 contains a NUL byte, so the file is binary, UTF-32, or");
+        }
     }
 
     #[test]
@@ -183,5 +140,11 @@ mod tests {
         check_error(&[b'a'; 1025], "the file is larger than 1 KiB");
         let error = read_bytes(io::repeat(0), 1 << 20).unwrap_err();
         assert_eq!(error.to_string(), "the file is larger than 1 MiB");
+    }
+
+    #[test]
+    fn a_replacement_character_in_a_valid_file_is_data() {
+        check("A=\u{fffd}\n".as_bytes(), "A=\u{fffd}\n");
+        check(b"\xff\xfe\xfd\xff", "\u{fffd}");
     }
 }

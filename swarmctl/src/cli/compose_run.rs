@@ -44,8 +44,8 @@ pub struct ComposeRunArgs {
     #[arg(short, long, value_name = "DIR")]
     pub workdir: Option<String>,
     /// Override the entrypoint
-    #[arg(long, value_name = "COMMAND")]
-    pub entrypoint: Option<String>,
+    #[arg(long, value_name = "COMMAND", value_parser = super::parse::split_words)]
+    pub entrypoint: Option<Box<[String]>>,
     /// Add a Linux capability
     #[arg(long, value_name = "CAPABILITY")]
     pub cap_add: Vec<String>,

@@ -91,7 +91,7 @@ fn remote_context(config: &Path) -> Option<String> {
         serde_json::from_str::<serde_json::Value>(&text).ok()
     };
     let name = read("config.json")?["currentContext"].as_str().filter(|it| !it.is_empty())?.to_owned();
-    let digest = Vec::from_iter(Sha256::digest(&name).iter().map(|it| format!("{it:02x}"))).concat();
+    let digest = hex::encode(Sha256::digest(&name));
     let context = read(&format!("contexts/meta/{digest}/meta.json")).unwrap_or_default();
     context["Endpoints"]["docker"]["Host"]
         .as_str()

@@ -10,7 +10,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use swarm_compose::{raw_env_file, text_file};
-use swarm_model::{GenericDemand, split_device_name};
+use swarm_model::{GenericDemand, split_device_name, units};
 use swarm_proto::v1;
 
 pub use dependency::{dependency, format_dependency as dependency_shown, schedule_overlap};
@@ -25,18 +25,7 @@ const MAX_ENV_FILE_BYTES: usize = 1 << 20;
 
 /// Parses a size such as `512m`, `1.5g`, `4GiB` or `1048576` into bytes. As in Docker, units are powers of 1024.
 pub fn bytes(text: &str) -> Result<u64, String> {
-    let lower = text.trim().to_ascii_lowercase();
-    let digits = lower.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(lower.len());
-    let (number, unit) = lower.split_at(digits);
-    let factor: u64 = match unit.trim() {
-        "" | "b" => 1,
-        "k" | "kb" | "kib" => 1 << 10,
-        "m" | "mb" | "mib" => 1 << 20,
-        "g" | "gb" | "gib" => 1 << 30,
-        "t" | "tb" | "tib" => 1 << 40,
-        _ => return Err(format!("invalid size {text:?}: use e.g. 512m, 1.5g or a number of bytes")),
-    };
-    scale_decimal(number, factor)
+    units::parse_size(text.trim())
         .ok_or_else(|| format!("invalid size {text:?}: use e.g. 512m, 1.5g or a number of bytes"))
 }
 
@@ -61,31 +50,8 @@ fn scale_decimal(number: &str, factor: u64) -> Option<u64> {
 
 /// Parses a Go duration, e.g. `10s`, `1m30s`, `500ms`, `2h` or a bare `0`. Unlike in Go, `d` is 24 hours.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    let invalid = || format!("invalid duration {text:?}: use e.g. 10s, 1m30s or 500ms");
-    if text == "0" {
-        return Ok(Duration::ZERO);
-    }
-    let mut rest = text;
-    let mut nanos: u64 = 0;
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or_else(invalid)?;
-        let (number, tail) = rest.split_at(digits);
-        let unit = tail.find(|c: char| c.is_ascii_digit()).unwrap_or(tail.len());
-        let (unit, tail) = tail.split_at(unit);
-        let factor = match unit {
-            "ns" => 1,
-            "us" | "µs" => 1_000,
-            "ms" => 1_000_000,
-            "s" => 1_000_000_000,
-            "m" => 60_000_000_000,
-            "h" => 3_600_000_000_000,
-            "d" => 24 * 3_600_000_000_000,
-            _ => return Err(invalid()),
-        };
-        nanos = scale_decimal(number, factor).and_then(|part| nanos.checked_add(part)).ok_or_else(invalid)?;
-        rest = tail;
-    }
-    if text.is_empty() { Err(invalid()) } else { Ok(Duration::from_nanos(nanos)) }
+    units::parse_duration(text)
+        .ok_or_else(|| format!("invalid duration {text:?}: use e.g. 10s, 1m30s or 500ms"))
 }
 
 /// Parses the lifetime of node certificates, which must be from one hour to 90 days.
@@ -374,30 +340,16 @@ pub fn bytes_or_unlimited(text: &str) -> Result<u64, String> {
     if text == "-1" { Ok(u64::MAX) } else { bytes(text) }
 }
 
-/// Splits a command at white space; quotes keep words together.
-pub fn split_words(text: &str) -> Vec<String> {
-    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
-    for c in text.chars() {
-        match (quote, c) {
-            (None, '"' | '\'') => {
-                quote = Some(c);
-                word.get_or_insert_default();
-            }
-            (Some(open), c) if open == c => quote = None,
-            (None, c) if c.is_whitespace() => words.extend(word.take()),
-            (None | Some(_), c) => word.get_or_insert_default().push(c),
-        }
-    }
-    words.extend(word);
-    words
+/// Splits a command into words as a POSIX shell does, without expansions. clap would treat a `Vec` as a repeated flag.
+pub fn split_words(text: &str) -> Result<Box<[String]>, String> {
+    shlex::split(text)
+        .map(Vec::into)
+        .ok_or_else(|| "the command has an unclosed quote or ends with a backslash".to_owned())
 }
 
 /// Splits an entrypoint into words. An empty entrypoint clears the image's entrypoint.
-pub fn entrypoint(text: &str) -> Vec<String> {
-    match split_words(text) {
-        none if none.is_empty() => vec![String::new()],
-        words => words,
-    }
+pub fn entrypoint(text: &str) -> Result<Vec<String>, String> {
+    split_words(text).map(|words| if words.is_empty() { vec![String::new()] } else { words.into() })
 }
 
 /// Parses an `/etc/hosts` entry of the form `NAME:ADDRESS`.
@@ -426,8 +378,13 @@ mod tests {
 
     #[test]
     fn commands_are_split_as_in_a_shell() {
-        assert_eq!(split_words(r#"sh -c "echo 'a b'" ''"#), ["sh", "-c", "echo 'a b'", ""]);
-        assert!(split_words("  ").is_empty());
+        assert_eq!(*split_words(r#"sh -c "echo 'a b'" ''"#).unwrap(), ["sh", "-c", "echo 'a b'", ""]);
+        assert!(split_words("  ").unwrap().is_empty());
+        assert_eq!(
+            *split_words(r#"a\ b "c\"d" 'e\f' "\d" $HOME"#).unwrap(),
+            ["a b", "c\"d", r"e\f", r"\d", "$HOME"]
+        );
+        assert!(split_words("echo 'a").is_err() && split_words("a\\").is_err());
     }
 
     #[test]

@@ -4,6 +4,7 @@
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
+use backon::{ConstantBuilder, Retryable};
 use swarm_compose::key_text;
 use swarm_model::MANAGER_PORT;
 use swarm_pki::{
@@ -112,14 +113,14 @@ impl TokenSource {
 
 /// Repeats an OIDC login once if the issuer failed or has a new key. A rejected ID token is not sent again.
 async fn retry_oidc_login<T, F: Future<Output = Result<T>>>(login: impl Fn() -> F) -> Result<T> {
-    match login().await {
-        Err(failure) if failure.code == FailureCode::Failed => {
-            eprintln!("warning: repeating the login in {OIDC_RETRY_DELAY:?}: {}", failure.to_one_line());
-        }
-        result => return result,
-    }
-    tokio::time::sleep(OIDC_RETRY_DELAY).await;
-    login().await
+    login
+        .retry(ConstantBuilder::new().with_delay(OIDC_RETRY_DELAY).with_max_times(1))
+        .sleep(tokio::time::sleep)
+        .when(|failure| failure.code == FailureCode::Failed)
+        .notify(|failure, delay| {
+            eprintln!("warning: repeating the login in {delay:?}: {}", failure.to_one_line())
+        })
+        .await
 }
 
 /// Whether the token's variable is set but has no value, as in a CI job that may not read the secret.

@@ -212,13 +212,12 @@ fn is_text(path: &str) -> bool {
     File::open(path).is_ok_and(|mut file| file.read_to_string(&mut text).is_ok()) && !text.contains('\0')
 }
 
-/// Recognizes UTF-16 and UTF-32 by their byte order marks, and 8-bit encodings by the absence of control characters.
+/// Recognizes UTF-8 and UTF-16 by their byte order marks, and 8-bit encodings by the absence of control characters.
 pub(super) fn classify_encoded_text(path: &str) -> Option<LocalPathKind> {
     let metadata =
         fs::metadata(path).ok().filter(|metadata| file_data_reason(path, metadata, false).is_none())?;
     let bytes = fs::read(path).ok().filter(|bytes| !bytes.is_empty())?;
-    let has_mark =
-        [&b"\xff\xfe"[..], b"\xfe\xff", b"\0\0\xfe\xff"].iter().any(|mark| bytes.starts_with(mark));
+    let has_mark = encoding_rs::Encoding::for_bom(&bytes).is_some();
     let is_printable = |byte: &u8| !byte.is_ascii_control() || byte.is_ascii_whitespace();
     (has_mark || bytes.iter().all(is_printable)).then(|| LocalPathKind::UploadedFile(permissions(&metadata)))
 }

@@ -121,5 +121,5 @@ pub fn project_directory() -> Option<(String, String)> {
 /// Returns the hash by which Compose detects a changed service.
 pub fn config_hash(service: &swarm_compose::Node) -> Result<String> {
     let digest = Sha256::digest(swarm_compose::hashed_settings(service).map_err(to_failure)?);
-    Ok(digest.iter().map(|byte| format!("{byte:02x}")).collect())
+    Ok(hex::encode(digest))
 }

@@ -6,14 +6,16 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use tempfile::TempPath;
+
 use crate::failure::{Failure, Result};
 
 /// An output file. Dropping it before [`Self::finish`] deletes the partial file.
 pub struct AtomicFile {
     file: File,
     path: PathBuf,
-    /// The temporary path that is written until the file is complete.
-    temp_path: Option<PathBuf>,
+    /// The temporary path that is written until the file is complete. It is fixed, so that interrupted runs leave one file.
+    temp_path: Option<TempPath>,
 }
 
 impl AtomicFile {
@@ -30,6 +32,7 @@ impl AtomicFile {
             },
         };
         let file = opened.map_err(|error| write_error(path, &error))?;
+        let temp_path = temp_path.map(TempPath::try_from_path).transpose()?;
         Ok(Self { file, path: path.to_owned(), temp_path })
     }
 
@@ -38,21 +41,12 @@ impl AtomicFile {
     }
 
     /// Syncs the file and renames it to its final name.
-    pub fn finish(mut self) -> Result<()> {
-        let Some(partial) = &self.temp_path else { return Ok(()) };
-        let renamed = self.file.sync_all().and_then(|()| fs::rename(partial, &self.path));
+    pub fn finish(self) -> Result<()> {
+        let Some(partial) = self.temp_path else { return Ok(()) };
+        let renamed = self.file.sync_all().and_then(|()| Ok(partial.persist(&self.path)?));
         renamed.map_err(|error| write_error(&self.path, &error))?;
-        self.temp_path = None;
         let directory = self.path.parent().filter(|parent| !parent.as_os_str().is_empty());
         Ok(File::open(directory.unwrap_or(Path::new(".")))?.sync_all()?)
-    }
-}
-
-impl Drop for AtomicFile {
-    fn drop(&mut self) {
-        if let Some(partial) = &self.temp_path {
-            let _ = fs::remove_file(partial);
-        }
     }
 }
 

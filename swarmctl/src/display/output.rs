@@ -124,14 +124,14 @@ pub fn print(rows: &[Row], format: &Format, fallback_headers: &[&str]) -> Result
             };
             let cells = |row: &Row| {
                 let columns = row.fields.iter().filter(|column| column.1.is_some());
-                columns.map(|column| escape_line(&value_text(&column.2)).into_owned()).collect()
+                columns
+                    .map(|column| escape_line(&value_text(&column.2)).into_owned())
+                    .collect::<Vec<_>>()
+                    .join("\t")
             };
-            let headers = headers.into_iter().map(str::to_owned).collect();
-            write!(
-                out,
-                "{}",
-                align_columns(&std::iter::once(headers).chain(rows.iter().map(cells)).collect::<Vec<_>>())
-            )?;
+            let lines: Vec<String> =
+                std::iter::once(headers.join("\t")).chain(rows.iter().map(cells)).collect();
+            write!(out, "{}", align_columns(&lines)?)?;
         }
         Format::Json => {
             for row in rows {
@@ -161,8 +161,7 @@ fn render_template(rows: &[Row], text: &str, table: bool) -> Result<String> {
     let mut lines = lines.collect::<Result<Vec<String>>>()?;
     if table && let Some(row) = rows.first() {
         lines.insert(0, expand(row.headers(), &BTreeMap::new())?);
-        let cells = |line: String| line.split('\t').map(str::to_owned).collect();
-        return Ok(align_columns(&lines.into_iter().map(cells).collect::<Vec<_>>()));
+        return Ok(align_columns(&lines)?);
     }
     Ok(lines.into_iter().map(|line| line + "\n").collect())
 }
@@ -175,21 +174,12 @@ fn value_text(value: &Value) -> String {
     }
 }
 
-/// Formats left-aligned columns three spaces apart, like Docker.
-fn align_columns(rows: &[Vec<String>]) -> String {
-    let mut widths: Vec<usize> = Vec::new();
-    for row in rows {
-        widths.resize(widths.len().max(row.len()), 0);
-        for (width, cell) in widths.iter_mut().zip(row) {
-            *width = (*width).max(cell.chars().count());
-        }
-    }
-    let line = |row: &Vec<String>| {
-        let padded: Vec<String> =
-            row.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}")).collect();
-        format!("{}\n", padded.join("   ").trim_end())
-    };
-    rows.iter().map(line).collect()
+/// Formats lines of tab-separated cells as left-aligned columns three spaces apart, like Docker.
+fn align_columns(lines: &[String]) -> std::io::Result<String> {
+    let mut table = tabwriter::TabWriter::new(Vec::new()).minwidth(0).padding(3);
+    table.write_all(lines.join("\n").as_bytes())?;
+    let aligned = table.into_inner().map_err(|error| error.error().kind())?;
+    Ok(String::from_utf8_lossy(&aligned).split('\n').map(|line| format!("{}\n", line.trim_end())).collect())
 }
 
 pub fn join_labels(labels: &BTreeMap<String, String>) -> String {
@@ -321,10 +311,7 @@ mod tests {
 
     #[test]
     fn tables_and_sizes_are_formatted_like_docker() {
-        assert_eq!(
-            align_columns(&[vec!["ID".into(), "NAME".into()], vec!["abc".into(), "w".into()]]),
-            "ID    NAME\nabc   w\n"
-        );
+        assert_eq!(align_columns(&["ID\tNAME".into(), "abc\tw".into()]).unwrap(), "ID    NAME\nabc   w\n");
         assert_eq!(
             (format_size(999), format_size(1_500_000), format_size(140_000_000)),
             ("999B".into(), "1.50MB".into(), "140MB".into())
@@ -333,5 +320,11 @@ mod tests {
             (format_memory(64 << 20), format_cpus(1_500_000_000)),
             ("64MiB".to_owned(), "1.5".to_owned())
         );
+    }
+
+    #[test]
+    fn empty_and_wide_cells_keep_the_columns_aligned() {
+        let lines = ["A\tB\tC", "漢字\t\t", "\tb\tc"].map(str::to_owned);
+        assert_eq!(align_columns(&lines).unwrap(), "A      B   C\n漢字\n       b   c\n");
     }
 }

@@ -1,6 +1,6 @@
 //! Build progress. A terminal shows the running steps and their last lines in place; other outputs get every line.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Instant;
@@ -8,7 +8,7 @@ use std::time::Instant;
 use swarm_proto::v1;
 
 use crate::cli::ProgressFormat;
-use crate::progress::{can_redraw, max_progress_lines, redraw};
+use crate::progress::{LiveArea, can_redraw, max_progress_lines};
 
 const MAX_STEP_OUTPUT_LINES: usize = 4;
 /// The number of Dockerfile lines shown before and after a failed line.
@@ -30,21 +30,19 @@ pub struct BuildDisplay {
 /// The terminal area that concurrent builds share, one below the other.
 #[derive(Default)]
 pub struct SharedScreen {
-    /// The number of terminal lines that the next redraw overwrites.
-    redrawn_line_count: Cell<usize>,
+    area: LiveArea,
     sections: RefCell<BTreeMap<String, Vec<String>>>,
 }
 
 impl SharedScreen {
-    /// Prints the `permanent` lines, then redraws the in-progress output of all builds below them.
-    fn show(&self, name: &str, permanent: Vec<String>, section: Vec<String>) {
+    /// Prints the `permanent` line, then redraws the in-progress output of all builds below them.
+    fn show(&self, name: &str, permanent: Option<String>, section: Vec<String>) {
         let mut parts = self.sections.borrow_mut();
         parts.insert(name.to_owned(), section);
         let mut frame: Vec<String> = parts.values().flatten().cloned().collect();
         frame.truncate(max_progress_lines());
-        let lines = frame.len();
-        let frame: Vec<String> = permanent.into_iter().chain(frame).collect();
-        redraw(self.redrawn_line_count.replace(lines), &frame);
+        permanent.iter().for_each(|line| self.area.print(line));
+        self.area.redraw(&frame);
     }
 }
 
@@ -151,7 +149,7 @@ impl BuildDisplay {
     pub fn finish(&mut self) {
         if self.mode == DisplayMode::Live {
             self.steps.clear();
-            self.screen.show(&self.name, Vec::new(), Vec::new());
+            self.screen.show(&self.name, None, Vec::new());
         }
     }
 
@@ -180,7 +178,7 @@ impl BuildDisplay {
             let hidden = step.recent_lines.len().saturating_sub(MAX_STEP_OUTPUT_LINES);
             frame.extend(step.recent_lines.iter().skip(hidden).map(|line| format!("  {line}")));
         }
-        self.screen.show(&self.name, permanent.into_iter().collect(), frame);
+        self.screen.show(&self.name, permanent, frame);
     }
 }
 

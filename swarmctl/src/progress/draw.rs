@@ -1,9 +1,9 @@
 //! Draws a [`ServiceProgress`] on stderr: updated in place on a terminal, and as plain lines otherwise.
 
 use std::collections::BTreeMap;
-use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
 
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use swarm_model::terminal_text::escape;
 use swarm_model::{PortMode, PortRange, Stack};
 use swarm_proto::v1;
@@ -19,8 +19,7 @@ const BAR_WIDTH: usize = 10;
 
 pub struct ProgressDisplay {
     mode: DisplayMode,
-    /// The number of lines on the screen that the next redraw overwrites.
-    drawn_lines: usize,
+    area: LiveArea,
     /// The progress line and stall reason that were last printed for each service, by index.
     last_printed: BTreeMap<usize, (String, Option<String>)>,
 }
@@ -39,7 +38,7 @@ impl ProgressDisplay {
             (false, true) => DisplayMode::Terminal,
             (false, false) => DisplayMode::Plain,
         };
-        Self { mode, drawn_lines: 0, last_printed: BTreeMap::new() }
+        Self { mode, area: LiveArea::default(), last_printed: BTreeMap::new() }
     }
 
     pub fn update(&mut self, services: &[ServiceProgress], goal: Goal, elapsed: Duration) {
@@ -61,8 +60,7 @@ impl ProgressDisplay {
                     [only] => single_service_frame(only, goal, elapsed),
                     all => multi_service_frame(all, goal, elapsed),
                 };
-                redraw(self.drawn_lines, &frame);
-                self.drawn_lines = frame.len();
+                self.area.redraw(&frame);
             }
         }
     }
@@ -82,14 +80,12 @@ impl ProgressDisplay {
 
     /// Leaves the last drawn lines on the screen.
     pub fn finish(&mut self) {
-        self.drawn_lines = 0;
+        self.area = LiveArea::default();
     }
 
     /// Removes the current frame from the terminal. The next update draws it again.
     pub fn erase(&mut self) {
-        if self.drawn_lines > 0 {
-            redraw(std::mem::take(&mut self.drawn_lines), &[]);
-        }
+        self.area.redraw(&[]);
     }
 
     /// Prints the final line. Its duration ends at the last change, so it excludes the monitor period.
@@ -176,7 +172,7 @@ fn short_name(progress: &ServiceProgress) -> &str {
 
 /// Whether stderr is a terminal that supports redrawing in place.
 pub fn can_redraw() -> bool {
-    std::io::stderr().is_terminal() && std::env::var_os("TERM").is_none_or(|term| term != "dumb")
+    !ProgressDrawTarget::stderr().is_hidden()
 }
 
 /// Returns how many replica lines can be redrawn. The cursor cannot move above the top of the terminal.
@@ -185,17 +181,28 @@ pub fn max_progress_lines() -> usize {
     if height == 0 { MAX_SLOT_LINES } else { height.saturating_sub(RESERVED_LINES).min(MAX_SLOT_LINES) }
 }
 
-/// Overwrites the last `lines_before` lines of the terminal on stderr.
-pub fn redraw(lines_before: usize, frame: &[String]) {
-    let _ = std::io::stderr().write_all(redraw_sequence(lines_before, frame).as_bytes());
+/// Lines on stderr that are redrawn in place. The last frame stays on the screen.
+pub struct LiveArea(ProgressBar);
+
+impl Default for LiveArea {
+    fn default() -> Self {
+        let style = ProgressStyle::with_template("{msg}").expect("the template is valid");
+        let bar = ProgressBar::no_length().with_style(style);
+        // A finished bar draws every change without a rate limit, and draws nothing when it is dropped.
+        bar.abandon();
+        Self(bar)
+    }
 }
 
-/// Returns the output that overwrites the previous frame. Line wrapping (DECAWM) is turned off, so that each line takes
-/// one row and the cursor moves up by the right amount.
-fn redraw_sequence(lines_before: usize, frame: &[String]) -> String {
-    let back = if lines_before > 0 { format!("\x1b[{lines_before}A") } else { String::new() };
-    let lines: String = frame.iter().map(|line| format!("\x1b[2K{}\n", escape(line))).collect();
-    format!("\x1b[?7l{back}{lines}\x1b[J\x1b[?7h")
+impl LiveArea {
+    pub fn redraw(&self, frame: &[String]) {
+        self.0.set_message(escape(&frame.join("\n")).into_owned());
+    }
+
+    /// Prints a permanent line above the area.
+    pub fn print(&self, line: &str) {
+        self.0.println(escape(line));
+    }
 }
 
 /// Formats where the ports are reachable, e.g. ` :8080 on any node :9000 on the nodes that run its tasks`.
@@ -272,9 +279,9 @@ mod tests {
     }
 
     #[test]
-    fn long_lines_are_cut_by_the_terminal_and_not_wrapped() {
-        assert!(redraw_sequence(0, &["\x1b[31m".to_owned()]).contains("\x1b[2K\\u001b[31m\n"));
-        let frame = redraw_sequence(2, &["x".repeat(500)]);
-        assert!(frame.starts_with("\x1b[?7l\x1b[2A") && frame.ends_with("\x1b[?7h"), "{frame:?}");
+    fn control_characters_in_a_frame_are_escaped() {
+        let area = LiveArea::default();
+        area.redraw(&["\x1b[31m".to_owned(), "b".to_owned()]);
+        assert_eq!(area.0.message(), "\\u001b[31m\nb");
     }
 }

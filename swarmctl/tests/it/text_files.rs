@@ -44,9 +44,8 @@ fn services(name: &str, content: &[u8]) -> Result<Value, String> {
     run(CONFIG_COMMAND, &files).map(|json| serde_json::from_str::<Value>(&json).unwrap()["services"].take())
 }
 
-fn encodings(text: &str) -> [(&'static str, Vec<u8>); 8] {
+fn encodings(text: &str) -> [(&'static str, Vec<u8>); 6] {
     let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
-    let utf32 = || windows.chars().map(u32::from);
     [
         ("UTF-8", text.into()),
         ("CR", text.replace('\n', "\r").into()),
@@ -54,8 +53,6 @@ fn encodings(text: &str) -> [(&'static str, Vec<u8>); 8] {
         ("UTF-8 with BOM", windows.clone().into()),
         ("UTF-16LE", windows.encode_utf16().flat_map(u16::to_le_bytes).collect()),
         ("UTF-16BE", windows.encode_utf16().flat_map(u16::to_be_bytes).collect()),
-        ("UTF-32LE", utf32().flat_map(u32::to_le_bytes).collect()),
-        ("UTF-32BE", utf32().flat_map(u32::to_be_bytes).collect()),
     ]
 }
 

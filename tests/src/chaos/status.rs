@@ -59,11 +59,14 @@ pub fn expect_red(
 /// Runs a remedy that is a `swarmctl` command without shell syntax. A diagnostic command may fail, but must be valid.
 fn run_remedy(cluster: &Cluster, manager: u16, remedy: &Value) -> anyhow::Result<()> {
     let command = remedy["Command"].as_str().and_then(|command| command.strip_prefix("swarmctl "));
-    let Some(command) = command.filter(|command| !command.contains(['\'', '"', '|', '&', ';'])) else {
+    let Some(command) = command.filter(|command| !command.contains(['|', '&', ';'])) else {
         return Ok(());
     };
     let host = remedy["Host"].as_str().and_then(|host| host.strip_prefix("node-")?.parse().ok());
-    let output = cluster.ctl_at(host.unwrap_or(manager), &command.split_whitespace().collect::<Vec<_>>());
+    let words = shlex::split(command)
+        .ok_or_else(|| anyhow::anyhow!("the remedy {command:?} has an unclosed quote"))?;
+    let output =
+        cluster.ctl_at(host.unwrap_or(manager), &words.iter().map(String::as_str).collect::<Vec<_>>());
     ensure!(output.code != 64, "the remedy {command:?} is not a valid command: {}", output.stderr);
     Ok(())
 }

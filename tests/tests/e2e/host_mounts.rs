@@ -56,6 +56,7 @@ impl App {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_missing_bind_directory_is_created_only_where_compose_creates_it() {
     let app = App::start(1);
     let long = "{type: bind, source: HOST/long, target: /long, bind: {create_host_path: true}}";
@@ -95,7 +96,7 @@ fn a_bind_directory_that_vanished_is_not_created_again() {
     app.cluster.restart_daemon(1);
     app.cluster.wait_node(1, "Ready");
     app.replace_task("db");
-    let fix = format!("mkdir -p '{}/db'", disk.display());
+    let fix = format!("mkdir -p {}/db", disk.display());
     app.wait_for_error("db", &fix);
     // Neither a new service nor a sibling directory recreates the parent.
     app.cluster.ctl_ok("stack rm app");
@@ -135,7 +136,7 @@ fn a_task_does_not_start_on_the_empty_mount_point_of_its_disk() {
     assert_eq!(app.shell("db", "echo rows > /data/table; stat -f -c %T /data"), "tmpfs\n");
     drop(disk);
     app.replace_task("db");
-    app.wait_for_error("db", &format!("touch '{}/.keep'", app.host.display()));
+    app.wait_for_error("db", &format!("touch {}/.keep", app.host.display()));
     fs::write(app.host.join(".keep"), "").expect("the file is written");
     app.cluster.wait_running("app_db", 1);
     app.cluster.finish();
@@ -175,6 +176,7 @@ fn a_project_file_keeps_its_metadata_and_is_writable_unless_mounted_read_only() 
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn services_that_share_a_host_directory_run_on_one_node() {
     let app = App::start(3);
     app.up_ok(&[
@@ -262,6 +264,7 @@ fn a_new_service_waits_for_a_writer_that_exited_while_swarmd_was_down() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn the_flags_of_a_bind_volume_take_effect() {
     let app = App::start(1);
     fs::write(app.host.join("program"), "#!/bin/sh\n").unwrap();

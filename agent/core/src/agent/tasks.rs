@@ -371,8 +371,10 @@ impl AgentCore {
                 if entry.prepare_failures < PREPARE_RETRIES =>
             {
                 entry.phase = TaskPhase::PrepareBackoff;
-                self.timers
-                    .set(Timer::Prepare(task), now + MIN_PREPARE_BACKOFF * 2u32.pow(entry.prepare_failures));
+                self.timers.set(
+                    Timer::Prepare(task),
+                    now + swarm_model::backoff(MIN_PREPARE_BACKOFF, Duration::MAX, entry.prepare_failures),
+                );
                 entry.prepare_failures += 1;
                 entry.status.message = format!("retrying: {error}");
                 self.queue_status(task);
@@ -491,9 +493,9 @@ impl AgentCore {
             }
             (Err(error), Some(removal)) => {
                 tracing::warn!(task.id = %task, error, "cannot remove all of the task's resources from this node; retrying");
-                let delay = MIN_REMOVAL_BACKOFF * 2u32.pow(removal.failures.min(10));
+                let delay = swarm_model::backoff(MIN_REMOVAL_BACKOFF, MAX_REMOVAL_BACKOFF, removal.failures);
                 removal.failures = removal.failures.saturating_add(1);
-                self.timers.set(Timer::Remove(task), now + delay.min(MAX_REMOVAL_BACKOFF));
+                self.timers.set(Timer::Remove(task), now + delay);
             }
         }
     }

@@ -371,8 +371,7 @@ impl AgentCore {
             (Ok(()), _) => it.outcome = Some(Ok(())),
             (Err(_), Some(_)) if was_cancelled => {}
             (Err(MoveFailure::Transient(reason) | MoveFailure::Permanent(reason)), Some(order)) => {
-                it.retry_at =
-                    now + (MIN_BACKOFF * 2u32.pow(it.failures.min(MAX_RETRIES))).min(MAX_WARM_COPY_BACKOFF);
+                it.retry_at = now + swarm_model::backoff(MIN_BACKOFF, MAX_WARM_COPY_BACKOFF, it.failures);
                 it.failures += 1;
                 // The node that stores the standby copy only keeps waiting for updates. The sending node reports the
                 // error.
@@ -396,7 +395,7 @@ impl AgentCore {
                     reason,
                     "volume transfer failed; restarting the transfer"
                 );
-                it.retry_at = now + (MIN_BACKOFF * 2u32.pow(it.failures)).min(MAX_BACKOFF);
+                it.retry_at = now + swarm_model::backoff(MIN_BACKOFF, MAX_BACKOFF, it.failures);
                 it.failures += 1;
             }
             // This node is the receiver and only retries later. The sending node reports the error.

@@ -12,6 +12,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use backon::{BlockingRetryable, ConstantBuilder};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use swarm_errors::ignore_not_found;
 use swarm_model::embed_in_ipv6;
@@ -377,14 +378,11 @@ fn add_tunnel(
     netns: BorrowedFd<'_>,
 ) -> Result<(), NetlinkError> {
     let deadline = Instant::now() + VNI_RELEASE_TIMEOUT;
-    loop {
+    let add = || {
         let mut batch = Batch::new();
         link::add_vxlan(&mut batch, TUNNEL_INTERFACE, vxlan, mac, mtu, Some(netns));
-        match route.execute(batch) {
-            Err(error) if error.errno() == Some(libc::EEXIST) && Instant::now() < deadline => {
-                std::thread::sleep(VNI_RETRY_DELAY);
-            }
-            other => return other,
-        }
-    }
+        route.execute(batch)
+    };
+    let attempts = add.retry(ConstantBuilder::new().with_delay(VNI_RETRY_DELAY).without_max_times());
+    attempts.when(|error| error.errno() == Some(libc::EEXIST) && Instant::now() < deadline).call()
 }

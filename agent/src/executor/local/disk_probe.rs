@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use procfs::DiskStat;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
@@ -56,7 +57,7 @@ async fn monitor_disk(node: &LocalNode, index: usize, directory: &Path) {
                 goes_on = node.sleep_unless_stopped(TICK_INTERVAL) => if !goes_on { return },
             }
             if let Some(is_dead) = hang.tick(device.and_then(completed_writes), || {
-                busy_disks_sectors(&std::fs::read_to_string("/proc/diskstats").unwrap_or_default())
+                busy_disks_sectors(&procfs::diskstats().unwrap_or_default())
             }) {
                 let message =
                     format!("the node's disk is not responding to writes in {}", directory.display());
@@ -107,13 +108,9 @@ fn completed_writes(device: u64) -> Option<u64> {
 
 /// Sums the transferred sectors of the devices with requests in flight. It stands in for [`completed_writes`]: a hung device
 /// adds a constant, an idle one nothing, and a busy one changes the sum.
-fn busy_disks_sectors(diskstats: &str) -> u64 {
-    let sectors = |line: &str| {
-        let field = |index| line.split_whitespace().nth(index)?.parse::<u64>().ok();
-        let (read, written, in_flight) = (field(5)?, field(9)?, field(11)?);
-        (in_flight > 0).then_some(read.wrapping_add(written))
-    };
-    diskstats.lines().filter_map(sectors).fold(0, u64::wrapping_add)
+fn busy_disks_sectors(disks: &[DiskStat]) -> u64 {
+    let busy = disks.iter().filter(|it| it.in_progress > 0);
+    busy.flat_map(|it| [it.sectors_read, it.sectors_written]).fold(0, u64::wrapping_add)
 }
 
 #[derive(Debug, Default)]
@@ -187,6 +184,9 @@ mod tests {
                     "8 0 sda 1 0 8 0 {tick} 0 {tick} 0 0 0 0\n8 16 sdb 1 0 8 0 1 0 {} 0 {in_flight} 0 0",
                     tick * speed
                 )
+                .lines()
+                .map(|line| DiskStat::from_line(line).unwrap())
+                .collect::<Vec<_>>()
             };
             let mut hang = Hang::default();
             assert_eq!(

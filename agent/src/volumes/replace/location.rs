@@ -15,7 +15,7 @@ use swarm_volume::TRASH_PREFIX;
 use super::{Replacement, mirror};
 use crate::volumes::directory::Directory;
 use crate::volumes::trash::{DataLayout, DataLocation};
-use crate::volumes::{create_volumes_directory, host_path, unescape_mount_field};
+use crate::volumes::{create_volumes_directory, host_path};
 
 /// The managers know only the locations of scheduled backups. The search for others stops after this many entries.
 const MAX_SEARCHED_ENTRIES: usize = 200_000;
@@ -133,10 +133,7 @@ impl DataLocation {
         let is_inside = |it: &PathBuf| {
             it.starts_with(&self.path) && (*it != self.path || self.layout == DataLayout::File)
         };
-        let table = String::from_utf8_lossy(&table);
-        let mut mounts =
-            table.lines().filter_map(|line| line.split(' ').nth(4)).map(|it| unescape_mount_field(it).into());
-        Ok(mounts.find(is_inside))
+        Ok(swarm_runtime::parse_mounts(&table).into_iter().map(|it| it.mount_point).find(is_inside))
     }
 
     fn find_foreign_data(&self, volumes: &Path, protected: &[ProtectedPath]) -> Option<(PathBuf, String)> {

@@ -1,11 +1,11 @@
 //! The limits, privileges and namespaces in a container's `HostConfig`.
 
 use bollard_stubs::models as docker;
+use swarm_model::units::parse_size;
 use swarm_proto::v1;
 
 use crate::error::{Error, Result};
 use crate::from_docker::container_spec::log_driver;
-use crate::from_docker::mount::parse_size;
 use crate::from_docker::{Warnings, is_set, reject_if_set, str_or_empty, to_limit, to_unsigned};
 use crate::to_docker::container::run::{DEFAULT_SHM_BYTES, MASKED_PATHS, READ_ONLY_PATHS};
 

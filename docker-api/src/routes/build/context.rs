@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
+use encoding_rs::UTF_8;
 use swarm_archive::SpooledArchive;
 use swarm_build::Ignore;
 use tokio::runtime::Handle;
@@ -57,22 +58,26 @@ fn decompress<'a>(mut input: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
 
 /// Returns the Dockerfile. Clients send it and `.dockerignore` even if they are ignored, so those are removed here.
 fn take_dockerfile(files: &mut SpooledArchive, name: Option<&str>) -> Result<String> {
-    let read = |name: &str| {
-        let content = files.read(Path::new(name), MAX_TEXT_BYTES).map_err(unreadable)?;
-        Ok::<_, Error>(content.map(|content| String::from_utf8_lossy(&content).into_owned()))
-    };
+    let read = |name: &str| files.read(Path::new(name), MAX_TEXT_BYTES).map_err(unreadable);
     let name = match name.unwrap_or("Dockerfile") {
         "Dockerfile" if read("Dockerfile")?.is_none() && read("dockerfile")?.is_some() => "dockerfile",
         name => name,
     };
     let dockerfile =
         read(name)?.ok_or_else(|| Error::invalid(format!("Cannot locate specified Dockerfile: {name}")))?;
-    let rules = Ignore::parse(&read(IGNORE_FILE)?.unwrap_or_default())
+    let (dockerfile, _, has_invalid_bytes) = UTF_8.decode(&dockerfile);
+    if has_invalid_bytes
+        && let Some(line) = swarm_build::find_line_with(&dockerfile, char::REPLACEMENT_CHARACTER)
+    {
+        let cause = "contains bytes that are not valid UTF-8; save the file as UTF-8";
+        return Err(Error::invalid(format!("invalid {name}: the instruction in line {line} {cause}")));
+    }
+    let rules = Ignore::parse(&UTF_8.decode(&read(IGNORE_FILE)?.unwrap_or_default()).0)
         .map_err(|error| Error::invalid(format!("invalid {IGNORE_FILE}: {error}")))?;
     for name in [name.trim_start_matches("./"), IGNORE_FILE].into_iter().filter(|name| rules.excludes(name)) {
         files.remove_file(Path::new(name));
     }
-    Ok(dockerfile)
+    Ok(dockerfile.into_owned())
 }
 
 /// The request body as a reader, for a thread that may block.

@@ -36,15 +36,16 @@ pub fn parse_htpasswd(content: &[u8]) -> Result<BTreeMap<String, PasswordHash>, 
     if content.len() > MAX_HTPASSWD_BYTES {
         return Err(HtpasswdError::TooLarge);
     }
-    let content = content.strip_prefix("\u{feff}".as_bytes()).unwrap_or(content);
+    let (text, _, has_invalid_bytes) = encoding_rs::UTF_8.decode(content);
     let mut users = BTreeMap::new();
-    for (number, line) in (1..).zip(content.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii)) {
-        if line.is_empty() || line.starts_with(b"#") {
+    for (number, line) in (1..).zip(text.lines().map(str::trim_ascii)) {
+        if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        let fields = str::from_utf8(line).ok().and_then(|it| it.split_once(':'));
-        let (user, rest) = fields
-            .filter(|(user, _)| !user.is_empty() && !user.contains(char::is_control))
+        let is_text = !(has_invalid_bytes && line.contains(char::REPLACEMENT_CHARACTER));
+        let (user, rest) = line
+            .split_once(':')
+            .filter(|(user, _)| is_text && !user.is_empty() && !user.contains(char::is_control))
             .ok_or(HtpasswdError::InvalidLine(number))?;
         let hash = parse_hash(rest.split(':').next().unwrap_or(rest));
         users.entry(user.to_owned()).or_insert(hash.ok_or(HtpasswdError::UnsupportedHash(number))?);
@@ -108,5 +109,14 @@ mod tests {
         }
         assert!(parse_htpasswd(bcrypt("14").as_bytes()).is_ok());
         assert_eq!(parse_htpasswd(b"# nobody\n").err(), Some(HtpasswdError::Empty));
+    }
+
+    #[test]
+    fn utf16_is_decoded_and_invalid_bytes_never_become_a_name() {
+        let text = format!("\u{feff}ä:{MD5}\r\n");
+        let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        assert_eq!(parse_htpasswd(&utf16).unwrap().into_keys().collect::<Vec<_>>(), ["ä"]);
+        let latin1 = [b"# \xe4\n\xe4:", MD5.as_bytes()].concat();
+        assert!(matches!(parse_htpasswd(&latin1), Err(HtpasswdError::InvalidLine(2))));
     }
 }

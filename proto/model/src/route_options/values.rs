@@ -52,7 +52,7 @@ pub fn protocol(text: &str) -> Parsed<(bool, bool)> {
 
 /// Rounds to microseconds, the unit of the API.
 fn duration(text: &str) -> Option<Duration> {
-    let nanos = u64::try_from(units::parse_duration(text)?).ok()?;
+    let nanos = u64::try_from(units::parse_nanos(text)?).ok()?;
     Some(Duration::from_micros((nanos + 500) / 1_000))
 }
 
@@ -69,8 +69,8 @@ pub fn max_age(text: &str) -> Parsed<Duration> {
 
 /// A size of 0 means no limit.
 pub fn size_limit(text: &str) -> Parsed<Option<u64>> {
-    let bytes = text.parse::<i64>().map(i128::from).ok().or_else(|| units::parse_size(text));
-    let bytes = bytes.and_then(|bytes| u64::try_from(bytes).ok()).ok_or("use e.g. 10M, or 0 for no limit")?;
+    let bytes =
+        text.parse().ok().or_else(|| units::parse_size(text)).ok_or("use e.g. 10M, or 0 for no limit")?;
     Ok((bytes > 0).then_some(bytes))
 }
 

@@ -3,6 +3,7 @@
 use std::io;
 use std::time::Duration;
 
+use backon::Retryable;
 use base64::Engine;
 use bytes::Bytes;
 use md5::{Digest, Md5};
@@ -11,6 +12,7 @@ use reqwest::{Client, RequestBuilder, Response, StatusCode, Url};
 use rusty_s3::Method;
 use swarm_errors::chain;
 use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
 
 use super::xml;
 use crate::{backoff, progress};
@@ -36,27 +38,13 @@ pub(super) struct Request {
 impl Request {
     /// Sends the request with retries. A response that `parse` rejects is retried, because it may be truncated.
     pub async fn send<T>(self, parse: fn(&HeaderMap, &str) -> io::Result<T>) -> io::Result<T> {
-        let mut delays = backoff::retry_delays();
-        loop {
-            let delay = match self.send_once(parse).await {
-                Ok(parsed) => return Ok(parsed),
-                Err(failure) => failure.retry_after(delays.next())?,
-            };
-            tokio::time::sleep(delay).await;
-        }
+        with_retries(|| self.send_once(parse)).await
     }
 
     /// Starts to download an object at `offset`. Returns the first chunk, and the response to read the rest from.
     pub async fn start_download(self, offset: u64) -> io::Result<(Bytes, Response)> {
-        let mut delays = backoff::retry_delays();
-        loop {
-            let delay = match tokio::time::timeout(IDLE_TIMEOUT, self.open_once(offset)).await {
-                Ok(Ok(opened)) => return Ok(opened),
-                Ok(Err(failure)) => failure.retry_after(delays.next())?,
-                Err(_) => timed_out().retry_after(delays.next())?,
-            };
-            tokio::time::sleep(delay).await;
-        }
+        let open = || async { timeout(IDLE_TIMEOUT, self.open_once(offset)).await.map_err(|_| timed_out())? };
+        with_retries(open).await
     }
 
     async fn send_once<T>(&self, parse: fn(&HeaderMap, &str) -> io::Result<T>) -> Result<T, RequestError> {
@@ -71,7 +59,7 @@ impl Request {
         });
         let (status, headers, body) = loop {
             tokio::select! {
-                done = tokio::time::timeout(REQUEST_TIMEOUT, &mut exchange) => break done.map_err(|_| timed_out())??,
+                done = timeout(REQUEST_TIMEOUT, &mut exchange) => break done.map_err(|_| timed_out())??,
                 Ok(()) = pieces.changed() => progress::record(),
             }
         };
@@ -155,14 +143,14 @@ impl RequestError {
             _ => Self::Permanent(io::Error::other(text)),
         }
     }
+}
 
-    /// Returns the retry delay, or the error if the failure is permanent or no retries are left.
-    fn retry_after(self, delay: Option<Duration>) -> io::Result<Duration> {
-        match self {
-            Self::Temporary(error) => delay.ok_or(error),
-            Self::Permanent(error) => Err(error),
-        }
-    }
+async fn with_retries<T, F: Future<Output = Result<T, RequestError>>>(
+    attempt: impl FnMut() -> F,
+) -> io::Result<T> {
+    let attempts = attempt.retry(backoff::retry_delays()).sleep(sleep);
+    let result = attempts.when(|error| matches!(error, RequestError::Temporary(_))).await;
+    result.map_err(|(RequestError::Temporary(error) | RequestError::Permanent(error))| error)
 }
 
 impl From<reqwest::Error> for RequestError {

@@ -3,6 +3,7 @@
 use std::io;
 use std::time::Duration;
 
+use backon::{ExponentialBuilder, Retryable};
 use bytes::Bytes;
 use futures_util::stream::{BoxStream, StreamExt, TryStreamExt, try_unfold};
 use reqwest::header::CONTENT_RANGE;
@@ -11,8 +12,8 @@ use reqwest::{Response, StatusCode};
 use super::http::{self, HttpRequest};
 use super::source::ImageSource;
 
-/// With exponential backoff, the attempts span about 6 s, enough for a registry restart or a local address change.
-const MAX_RESUME_ATTEMPTS: u32 = 6;
+/// With exponential backoff, the retries span about 6 s, enough for a registry restart or a local address change.
+const MAX_RESUME_RETRIES: usize = 5;
 const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 struct Download<'a> {
@@ -56,20 +57,17 @@ impl Download<'_> {
     /// Reconnects at the current offset. Returns `None` if the registry is unreachable or does not support ranges.
     async fn resume(&mut self) -> Option<()> {
         self.request.range_start = self.received_bytes;
-        for number in 0..MAX_RESUME_ATTEMPTS {
-            match self.source.call(&self.request).await {
-                Ok(response) if starts_at(&response, self.received_bytes) => {
-                    self.chunks = http::body_chunks(response, self.source.http_client().timeouts().idle);
-                    self.start_offset = self.received_bytes;
-                    return Some(());
-                }
-                Err(error) if error.is_transient() => {
-                    tokio::time::sleep(INITIAL_RETRY_DELAY * 2u32.pow(number)).await;
-                }
-                Ok(_) | Err(_) => return None,
-            }
-        }
-        None
+        let delays =
+            ExponentialBuilder::new().with_min_delay(INITIAL_RETRY_DELAY).with_max_times(MAX_RESUME_RETRIES);
+        let attempts = (|| self.source.call(&self.request)).retry(delays).sleep(tokio::time::sleep);
+        let response = attempts
+            .when(|it| it.is_transient())
+            .await
+            .ok()
+            .filter(|it| starts_at(it, self.received_bytes))?;
+        self.chunks = http::body_chunks(response, self.source.http_client().timeouts().idle);
+        self.start_offset = self.received_bytes;
+        Some(())
     }
 }
 

@@ -1,9 +1,11 @@
 //! Parses and formats sizes and durations as Docker does.
+//!
+//! `parse-size` and `humantime` differ from Docker: both reject `.5`, the first rounds, and the second reads `5M` as months.
 
 use std::time::Duration;
 
 /// Parses a size such as `1.5g`, `512m` or `64kb` into bytes.
-pub fn parse_size(text: &str) -> Option<i128> {
+pub fn parse_size(text: &str) -> Option<u64> {
     let lower = text.to_ascii_lowercase();
     let end = lower.find(|part: char| !part.is_ascii_digit() && part != '.').unwrap_or(lower.len());
     let (digits, unit) = lower.split_at(end);
@@ -18,8 +20,8 @@ pub fn parse_size(text: &str) -> Option<i128> {
         "p" => 5,
         _ => return None,
     };
-    let bytes = (digits.parse::<f64>().ok()? * 1024_f64.powi(power)) as i64;
-    Some(bytes.into())
+    let bytes = digits.parse::<f64>().ok()? * 1024_f64.powi(power);
+    (bytes < u64::MAX as f64).then_some(bytes as u64)
 }
 
 const NANOS_PER_UNIT: [(&str, u64); 10] = [
@@ -35,8 +37,13 @@ const NANOS_PER_UNIT: [(&str, u64); 10] = [
     ("w", 604_800_000_000_000),
 ];
 
-/// Parses a duration such as `1m30s`, `1.5h` or `2d` into nanoseconds.
-pub fn parse_duration(text: &str) -> Option<i64> {
+/// Parses a duration such as `1m30s`, `1.5h` or `2d`. A negative duration is invalid.
+pub fn parse_duration(text: &str) -> Option<Duration> {
+    u64::try_from(parse_nanos(text)?).ok().map(Duration::from_nanos)
+}
+
+/// Like [`parse_duration`], but returns nanoseconds, which may be negative.
+pub fn parse_nanos(text: &str) -> Option<i64> {
     let (negative, mut rest) = match text.strip_prefix('-') {
         Some(rest) => (true, rest),
         None => (false, text.strip_prefix('+').unwrap_or(text)),
@@ -54,13 +61,11 @@ pub fn parse_duration(text: &str) -> Option<i64> {
         let (unit, after) = after.split_at(after.find(is_digit).unwrap_or(after.len()));
         let (_, nanoseconds) = NANOS_PER_UNIT.into_iter().find(|(name, _)| *name == unit)?;
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-        if whole.is_empty() && fraction.is_empty() {
-            return None;
-        }
-        let whole: u64 = if whole.is_empty() { 0 } else { whole.parse().ok()? };
-        let part = if fraction.is_empty() { 0.0 } else { format!("0.{fraction}").parse::<f64>().ok()? };
-        let part = (part * nanoseconds as f64) as u64;
-        let sum = whole.checked_mul(nanoseconds)?.checked_add(part)?;
+        // Further decimals are worth less than a nanosecond.
+        let fraction = fraction.get(..18).unwrap_or(fraction);
+        let digits: u128 =
+            format!("{whole}{fraction}").parse().ok().filter(|_| number.matches('.').count() < 2)?;
+        let sum = digits.checked_mul(nanoseconds.into())? / 10_u128.pow(fraction.len() as u32);
         total = total.checked_add(i64::try_from(sum).ok()?)?;
         rest = after;
     }
@@ -69,7 +74,7 @@ pub fn parse_duration(text: &str) -> Option<i64> {
 
 /// Rewrites a duration, which may be negative, as Go prints it.
 pub fn normalize_duration(text: &str) -> Option<String> {
-    let nanos = parse_duration(text)?;
+    let nanos = parse_nanos(text)?;
     let sign = if nanos < 0 { "-" } else { "" };
     Some(format!("{sign}{}", format_duration(Duration::from_nanos(nanos.unsigned_abs()), Notation::Go)))
 }
@@ -169,6 +174,11 @@ mod tests {
             (".", None),
             ("1.2.3", None),
             ("10x", None),
+            ("1.1k", Some(1126)),
+            ("0.9", Some(0)),
+            ("1e", None),
+            ("1_000", None),
+            ("99999999999g", None),
         ] {
             assert_eq!(parse_size(text), expected, "{text}");
         }
@@ -192,6 +202,13 @@ mod tests {
             ("", "none"),
             ("s", "none"),
             ("1x", "none"),
+            ("5M", "none"),
+            ("1.2.3s", "none"),
+            ("1.s", "1s"),
+            ("4.35m", "4m21s"),
+            ("1h 30m", "none"),
+            ("1m.5s", "1m0.5s"),
+            ("0.0001h", "360ms"),
             (".s", "none"),
             ("9999999999999999999h", "none"),
         ] {

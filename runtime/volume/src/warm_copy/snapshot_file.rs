@@ -1,18 +1,18 @@
 //! The file that names the snapshot of a warm copy or of a logged interval.
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Write};
 use std::path::Path;
+
+use atomic_write_file::AtomicWriteFile;
 
 use super::SNAPSHOT_FILE;
 use crate::protocol::SnapshotId;
 
 pub(super) fn write_snapshot(directory: &Path, snapshot: SnapshotId) -> io::Result<()> {
-    let new = directory.join("moment.new");
-    fs::write(&new, rmp_serde::to_vec(&snapshot).map_err(io::Error::other)?)?;
-    File::open(&new)?.sync_all()?;
-    fs::rename(&new, directory.join(SNAPSHOT_FILE))?;
-    sync_directory(directory)
+    let mut file = AtomicWriteFile::open(directory.join(SNAPSHOT_FILE))?;
+    file.write_all(&rmp_serde::to_vec(&snapshot).map_err(io::Error::other)?)?;
+    file.commit()
 }
 
 pub(super) fn read_snapshot(path: &Path) -> io::Result<Option<SnapshotId>> {

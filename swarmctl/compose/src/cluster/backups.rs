@@ -240,8 +240,8 @@ fn parse_text(node: &Node) -> Result<String, Error> {
 }
 
 fn parse_interval(node: &Node) -> Result<Duration, Error> {
-    let nanos = node.text().and_then(units::parse_duration).and_then(|nanos| u64::try_from(nanos).ok());
-    let every = nanos.map(Duration::from_nanos).filter(|it| BackupSchedule::INTERVAL_RANGE.contains(it));
+    let every =
+        node.text().and_then(units::parse_duration).filter(|it| BackupSchedule::INTERVAL_RANGE.contains(it));
     every.ok_or_else(|| invalid_value(node, "use a duration between 1 second and 1 year, e.g. 6h"))
 }
 

@@ -179,8 +179,7 @@ pub fn number<T: TryFrom<i128>>(node: &Node) -> Result<T, Error> {
 }
 
 pub fn duration(node: &Node) -> Duration {
-    let nanoseconds = node.text().and_then(units::parse_duration).unwrap_or(0);
-    Duration::from_nanos(u64::try_from(nanoseconds).unwrap_or(0))
+    node.text().and_then(units::parse_duration).unwrap_or_default()
 }
 
 pub fn cpus(node: &Node) -> u64 {

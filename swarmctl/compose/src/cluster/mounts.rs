@@ -65,7 +65,7 @@ pub fn add_tmpfs(it: &mut ServiceDraft, node: &Node) -> Result<(), Error> {
     let id = |text: &str| text.parse().map_err(|_| node.error(format!("has the invalid ID {text:?}")));
     for option in options.split(',') {
         match option.split_once('=').unwrap_or((option, "")) {
-            ("size", size) => size_bytes = units::parse_size(size).and_then(|size| u64::try_from(size).ok()),
+            ("size", size) => size_bytes = units::parse_size(size),
             ("mode", octal) => mode = u32::from_str_radix(octal, 8).ok(),
             ("ro", _) => read_only = true,
             (name @ ("exec" | "noexec"), _) => exec = name == "exec",

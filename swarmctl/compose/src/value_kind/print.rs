@@ -117,7 +117,7 @@ impl Kind {
             Value::Int(number) => *number == 0,
             Value::Float(number) => *number == 0.0,
             Value::Text(text) => {
-                text.is_empty() || matches!(self, Self::Duration) && units::parse_duration(text) == Some(0)
+                text.is_empty() || matches!(self, Self::Duration) && units::parse_nanos(text) == Some(0)
             }
             // An empty command is significant, because it overrides the image's command.
             Value::List(list) => list.is_empty() && !matches!(self, Self::Command),

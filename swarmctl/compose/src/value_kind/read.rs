@@ -124,7 +124,7 @@ impl Kind {
                 Value::Float(number.to_string().parse().ok()?)
             }
             (Self::Size, Value::Int(_)) => value.clone(),
-            (Self::Size, Value::Text(text)) => Value::Int(units::parse_size(text)?),
+            (Self::Size, Value::Text(text)) => Value::Int(units::parse_size(text)?.into()),
             (Self::Duration, Value::Text(text)) => Value::Text(units::normalize_duration(text)?),
             (Self::FileMode, Value::Int(0..)) => value.clone(),
             (Self::FileMode, Value::Text(text)) => Value::Int(i64::from_str_radix(text, 8).ok()?.into()),

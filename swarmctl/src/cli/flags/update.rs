@@ -13,8 +13,8 @@ pub struct UpdateFlags {
     #[arg(long)]
     image: Option<String>,
     /// New command arguments
-    #[arg(long, value_name = "COMMAND", allow_hyphen_values = true)]
-    args: Option<String>,
+    #[arg(long, value_name = "COMMAND", allow_hyphen_values = true, value_parser = parse::split_words)]
+    args: Option<Box<[String]>>,
     /// Replace all tasks even if nothing changed
     #[arg(long)]
     force: bool,
@@ -39,7 +39,7 @@ impl UpdateFlags {
             container.image = Some(v1::ImageRef { name: image.clone(), no_resolve, ..Default::default() });
         }
         if let Some(args) = &self.args {
-            container.args = parse::split_words(args);
+            container.args = args.to_vec();
         }
     }
 

@@ -170,12 +170,12 @@ fn shortcut_keys_propose_the_matching_commands() {
             other => format!("{other:?}"),
         }
     };
-    assert_eq!(proposed("+"), "swarmctl service scale shop_worker=7");
-    assert_eq!(proposed("-"), "swarmctl service scale shop_worker=5");
+    assert_eq!(proposed("+"), "swarmctl service scale 'shop_worker=7'");
+    assert_eq!(proposed("-"), "swarmctl service scale 'shop_worker=5'");
     assert_eq!(proposed("l"), "swarmctl service logs -f --tail 100 shop_worker");
     assert_eq!(proposed("s"), "swarmctl exec -it shop_worker.1 sh");
     assert_eq!(proposed("tab tab down d"), "swarmctl node update --availability drain ams-01");
-    assert_eq!(proposed("/ scale space web space 16 enter"), "swarmctl service scale shop_web=16");
+    assert_eq!(proposed("/ scale space web space 16 enter"), "swarmctl service scale 'shop_web=16'");
     assert_eq!(proposed("/ node space ls space -q enter"), "swarmctl node ls -q");
     assert_eq!(proposed("/ drain space 03 enter"), "swarmctl node update --availability drain ams-03");
 }
@@ -186,7 +186,7 @@ fn search_finds_objects_by_partial_name() {
     press(&mut state, "/ scale space web space 16");
     assert_frame("find-80x24", &state);
     press(&mut state, "tab");
-    assert!(render_frame(&state).contains("/ service scale shop_web=16_"), "{}", render_frame(&state));
+    assert!(render_frame(&state).contains("/ service scale 'shop_web=16'_"), "{}", render_frame(&state));
     press(&mut state, "esc / where space web enter");
     assert_eq!(state.highlighted_service(), "shop_web");
 }

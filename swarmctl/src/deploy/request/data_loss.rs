@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use swarm_compose::cluster;
-use swarm_model::{MountKind, ServiceMode, ServiceSpec, SystemFields, single_quote};
+use swarm_model::{MountKind, ServiceMode, ServiceSpec, SystemFields, shell_quote};
 use swarm_proto::v1;
 
 use crate::connection::client::Client;
@@ -147,12 +147,12 @@ fn copy_command(replacement: &VolumeReplacement, stack: &cluster::Stack, stack_n
     labels.insert(swarm_model::Stack::LABEL.to_owned(), stack_name.to_owned());
     let labels: Vec<_> = labels
         .iter()
-        .map(|(key, value)| format!("--label {}", single_quote(&format!("{key}={value}"))))
+        .map(|(key, value)| format!("--label {}", shell_quote(&format!("{key}={value}"))))
         .collect();
     format!(
         "swarmctl cp {} - > {volume}.tar && swarmctl volume create {} {volume} && \
          swarmctl volume import --node {} {volume} {volume}.tar",
-        single_quote(&format!("{}:{target}/.", task.id)),
+        shell_quote(&format!("{}:{target}/.", task.id)),
         labels.join(" "),
         task.node_id
     )

@@ -129,7 +129,7 @@ fn a_cluster_with_deployers_uses_only_allowed_paths() {
     allow_bind_path(&mut world, "/srv/a");
     let error = world.command(deploy_request(&shop(host_path(home, "/srv/ab/data")))).unwrap_err();
     let error = format!("{error:?}");
-    assert!(error.contains("--bind-path-add '/srv/ab/data'"), "{error}");
+    assert!(error.contains("--bind-path-add /srv/ab/data"), "{error}");
     deploy_and_wait(&mut world, &shop(host_path(home, "/srv/a/data")));
 }
 

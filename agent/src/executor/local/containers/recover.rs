@@ -1,10 +1,11 @@
 //! Adopts or removes the containers and state that an earlier agent left on this node.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
+use procfs::process::Process;
+use procfs::{CurrentSI, KernelStats};
 use swarm_agent_core::{FoundContainer, RecoveredState, TaskRecord, may_restart};
 use swarm_errors::chain;
 use swarm_model::{TaskId, Timestamp};
@@ -127,20 +128,9 @@ fn remove_lost_container(containers: &Containers, task: TaskId, stored: &StoredS
 
 /// Returns the start time of a process, or the Unix epoch if the time is unknown.
 fn process_start_time(pid: i32) -> Timestamp {
-    let seconds_since_boot = || -> Option<f64> {
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        // The second field (the command) can contain any character, so count from its closing parenthesis.
-        let ticks: f64 = stat.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()?;
-        Some(ticks / rustix::param::clock_ticks_per_second() as f64)
-    };
-    let boot = || -> Option<u64> {
-        let stat = fs::read_to_string("/proc/stat").ok()?;
-        stat.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()
-    };
-    match (boot(), seconds_since_boot()) {
-        (Some(boot), Some(since)) => {
-            Timestamp::ZERO + Duration::from_secs(boot) + Duration::from_secs_f64(since.max(0.0))
-        }
-        _ => Timestamp::ZERO,
-    }
+    let since_epoch = Process::new(pid).and_then(|process| {
+        let since_boot = Duration::from_millis(process.stat()?.starttime * 1000 / procfs::ticks_per_second());
+        Ok(Duration::from_secs(KernelStats::current()?.btime) + since_boot)
+    });
+    Timestamp::ZERO + since_epoch.unwrap_or_default()
 }

@@ -1,13 +1,14 @@
 //! Saves the route table, so that the node serves it after a reboot while no manager responds
 //! (docs/internals/adr/0048).
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atomic_write_file::AtomicWriteFile;
 use prost::Message;
 use swarm_agent_core::{Event, Mesh, RouteTable};
 use swarm_errors::ignore_not_found;
@@ -142,12 +143,9 @@ fn read(path: &Path) -> Option<SavedTables> {
 
 /// A failed write removes the file, because an outdated table could lack a new access rule.
 fn write(path: &Path, content: Option<Vec<u8>>) -> io::Result<()> {
-    let temporary = path.with_extension("new");
-    let remove = || [path, &temporary].into_iter().try_for_each(|it| ignore_not_found(fs::remove_file(it)));
+    let remove = || ignore_not_found(fs::remove_file(path));
     let Some(content) = content else { return remove() };
-    let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary);
-    let written = file
-        .and_then(|mut it| it.write_all(&content).and_then(|()| it.sync_data()))
-        .and_then(|()| fs::rename(&temporary, path));
+    let file = AtomicWriteFile::options().mode(0o600).open(path);
+    let written = file.and_then(|mut it| it.write_all(&content).and_then(|()| it.commit()));
     written.inspect_err(|_| drop(remove()))
 }

@@ -76,7 +76,7 @@ fn constraint_that_excludes_the_data_node_is_reported_before_an_outage() {
     world.update(Arc::new(spec));
     world.run_for(Duration::from_secs(10));
     let constraint_reason = "its data is on host-0, which the constraint node.hostname==host-2 excludes";
-    let fixes = "$ swarmctl service update --constraint-rm node.hostname==host-2 db\n$ swarmctl volume move data host-2";
+    let fixes = "$ swarmctl service update --constraint-rm 'node.hostname==host-2' db\n$ swarmctl volume move data host-2";
     let soon = format!(
         "soon db: would not start again\ndb.1: {constraint_reason}: the task keeps running, but cannot be updated or restarted\n{fixes}"
     );
@@ -104,8 +104,8 @@ fn the_label_that_a_node_with_data_lacks_is_proposed_unless_it_has_another_value
     let proposes_label = |world: &mut TestWorld| {
         world.run_for(Duration::from_secs(10));
         let texts: Vec<String> = overview(world).problems.iter().map(format_problem).collect();
-        assert!(texts.concat().contains("--constraint-rm node.labels.disk==ssd"), "{texts:?}");
-        texts.concat().contains("swarmctl node update --label-add disk=ssd host-0")
+        assert!(texts.concat().contains("--constraint-rm 'node.labels.disk==ssd'"), "{texts:?}");
+        texts.concat().contains("swarmctl node update --label-add 'disk=ssd' host-0")
     };
     assert!(proposes_label(&mut world));
     world
