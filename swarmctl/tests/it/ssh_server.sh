@@ -1,6 +1,7 @@
 # shellcheck shell=sh
 # ssh_server.sh SWARMCTL SETUP ARGUMENTS: in new namespaces, starts an sshd on loopback that SETUP has adapted, runs
 # swarmctl against it, and prints the number of logins. The package's swarmctl only reports that the relay was started.
+# The functions of tests/src/e2e/servers/overlays.sh precede this script.
 set -eu
 exec 3<"$1"
 ip link set lo up
@@ -38,8 +39,8 @@ program() { printf '#!/bin/sh\n%s\n' "$2" >"/usr/local/sbin/$1" && chmod +x "/us
 start_sshd() {
   [ ! -e sshd.log ] || return 0
   echo "$key_options $(cat .ssh/id_ed25519.pub)" >keys
-  { grep '^sshd:' /etc/passwd && echo "root:*:0:0::$HOME:$shell" && echo "ubuntu:*:1000:1000::$HOME:$shell"; } >passwd
-  mount --bind passwd /etc/passwd
+  prepare_overlays "$HOME" "$shell"
+  mount_overlays
   /usr/sbin/sshd -f sshd_config -E "$HOME/sshd.log" -h "$HOME/.ssh/id_ed25519" -o ListenAddress=127.0.0.1 -o PidFile=/run/sshd.pid
   until [ -s /run/sshd.pid ]; do sleep 0.01; done
 }

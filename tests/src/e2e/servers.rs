@@ -1,4 +1,7 @@
 //! Blank servers with a real sshd and a script in place of systemd, and a client machine that can log in to them.
+//!
+//! If `SWARM_SERVER_TOOLS` names a directory with `sudo` and other programs, they replace those of the servers, and the
+//! client logs in as a user who needs `sudo`.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -10,6 +13,7 @@ use swarm_test_support::run_bounded;
 use super::{Cluster, KillOnDrop, Laptop, Options, SmallDisk, binary, eventually};
 
 const SETUP: &str = "the files and programs of the test servers are usable";
+const BOOT_SCRIPT: &str = concat!(include_str!("servers/overlays.sh"), include_str!("servers/boot.sh"));
 
 pub struct Servers {
     /// Declared first, so that the servers are killed before the cluster is removed.
@@ -48,9 +52,12 @@ impl Servers {
             config += &format!("Host s{number}\nHostName {}\n", servers.cluster.address(number));
             servers.boot(number);
         }
+        let user = if has_other_tools() { "ubuntu" } else { "root" };
+        fs::write(servers.path("laptop_config"), format!("User {user}\n{config}")).expect(SETUP);
         fs::write(servers.path("config"), config).expect(SETUP);
-        let ssh =
-            format!("#!/bin/sh\necho \"$@\" >>{root}commands\nexec /usr/bin/ssh -F {root}config \"$@\"\n");
+        let ssh = format!(
+            "#!/bin/sh\necho \"$@\" >>{root}commands\nexec /usr/bin/ssh -F {root}laptop_config \"$@\"\n"
+        );
         write_executable(&servers.cluster.directory().join("laptop/bin/ssh"), &ssh);
         servers
     }
@@ -58,6 +65,9 @@ impl Servers {
     /// `sha256sum` dominates the installation time of a debug build. OpenSSL uses the processor's SHA instructions.
     #[must_use]
     pub fn with_fast_checksums(self) -> Self {
+        if has_other_tools() {
+            return self;
+        }
         for number in 1..=self.cluster.network().node_count() {
             write_executable(
                 &self.local_path(number, "sbin/sha256sum"),
@@ -105,7 +115,7 @@ impl Servers {
         );
         fs::write(self.local_path(number, "start"), start).expect(SETUP);
         let mut command = Command::new("unshare");
-        command.args(["--mount", "--uts", "sh", "-c", include_str!("servers/boot.sh"), "sh"]);
+        command.args(["--mount", "--uts", "sh", "-c", BOOT_SCRIPT, "sh"]);
         command.arg(self.path("")).arg(format!("s{number}")).stdin(Stdio::null());
         self.sshd.push(KillOnDrop(cluster.network().spawn(number, &mut command).expect(SETUP)));
         eventually("sshd listens", || {
@@ -152,6 +162,10 @@ impl Servers {
         ));
         format!("--package={}", self.path(&format!("{version}.tar")).display())
     }
+}
+
+fn has_other_tools() -> bool {
+    std::env::var_os("SWARM_SERVER_TOOLS").is_some_and(|it| !it.is_empty())
 }
 
 pub(super) fn write_executable(path: &Path, text: &str) {

@@ -107,7 +107,9 @@ stage() {
   size=
   until [ "$size" = "$(wc -c <"$package")" ]; do
     size=$(wc -c <"$package")
-    timeout 50 dd bs=512k count=1 iflag=fullblock status=none >>"$package" || fail "the upload has stalled, or the disk is full"
+    # Without notrunc, the dd of uutils empties the file when it has nothing more to append.
+    timeout 50 dd bs=512k count=1 iflag=fullblock conv=notrunc status=none >>"$package" ||
+      fail "the upload has stalled, or the disk is full"
   done
   [ "$(digest "$package")" = "$2" ] || fail "the upload is incomplete or corrupt"
   case $1 in
@@ -119,6 +121,7 @@ stage() {
     "$staging/usr/bin/$program" --version >/dev/null || fail "the package's $program cannot run on this host"
   done
   trap - EXIT
+  printf '\nversion=%s\n' "$("$staging/usr/bin/swarmctl" --version | cut -d ' ' -f 2)"
   if runs_staged && is_installed swarmd && is_installed swarmctl; then printf '\ncurrent=yes\n'; fi
 }
 
@@ -130,9 +133,10 @@ runs_staged() {
 }
 
 # A rename replaces each file, so a full disk or a power cut leaves either version whole.
+# Without -d, the sync of uutils flushes every file system of the host.
 copy_files() {
   (cd "$staging/usr" && find . -type f) | while read -r file; do
-    mkdir -p "/usr/local/${file%/*}" && cp "$staging/usr/$file" "/usr/local/$file.new" && sync "/usr/local/$file.new" &&
+    mkdir -p "/usr/local/${file%/*}" && cp "$staging/usr/$file" "/usr/local/$file.new" && sync -d "/usr/local/$file.new" &&
       mv -f "/usr/local/$file.new" "/usr/local/$file" || exit
   done
 }
