@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-pub use client::{RedialError, client_tag, is_stalled, is_supported, on_link_thread, open, was_lost};
+pub use client::{RedialError, client_tag, is_stalled, on_link_thread, open, was_lost};
 pub use server::{accept_links, has_vanished};
 
 pub(crate) const ALPN: &[u8] = b"swarm-link/1";

@@ -5,12 +5,11 @@ use std::sync::{LazyLock, Mutex, PoisonError};
 use std::time::Duration;
 
 use ring::rand::{SystemRandom, generate};
-use tokio::io::AsyncReadExt;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::pump::{CLOSE, HEARTBEAT_INTERVAL, Pump, is_closed};
+use super::pump::{HEARTBEAT_INTERVAL, Pump, is_closed};
 use super::{Hello, Transport};
 
 const REDIAL_DELAY: Duration = Duration::from_millis(500);
@@ -59,14 +58,6 @@ pub async fn on_link_thread<T: Send + 'static>(work: impl Future<Output = T> + S
         Ok(runtime) => runtime.spawn(work).await.expect("the runtime never stops"),
         Err(_) => work.await,
     }
-}
-
-/// Whether the daemon on this new connection knows links. It is asked for one that does not exist.
-pub async fn is_supported(mut transport: Transport) -> bool {
-    let (hello, mut reply) = (Hello { is_resumed: true, ..Hello::default() }, [0; CLOSE.len()]);
-    hello.write(&mut transport).await.is_ok()
-        && transport.read_exact(&mut reply).await.is_ok()
-        && reply == CLOSE
 }
 
 /// Starts a link on `transport`, without a round trip. `redial` must reach the same daemon.

@@ -96,5 +96,4 @@ async fn a_link_ends_unless_the_same_caller_returns_in_time() {
 async fn other_connections_pass_unchanged() {
     let network = Network::start();
     assert_eq!(echo(network.dial(Caller::Root, [u64::MAX; 2]), b"PRI * HTTP/2.0").await, b"PRI * HTTP/2.0");
-    assert!(is_supported(network.dial(Caller::Root, [u64::MAX; 2])).await);
 }

@@ -12,6 +12,7 @@ mod package;
 mod rebuild;
 mod requirements;
 mod upgrade;
+mod upgrade_path;
 
 pub use join::{add, create};
 pub use maintain::maintain;

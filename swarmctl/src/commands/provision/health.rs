@@ -115,7 +115,7 @@ async fn check(daemon: &DaemonConnection, manager: &Client, goal: HealthGoal) ->
             status.notice
         )));
     }
-    // A leader of an earlier release does not report node conditions, so the node is examined directly.
+    // The node is examined directly, because its conditions show a fault only after several rounds of checks.
     if goal == HealthGoal::Healthy {
         run_doctor_checks(daemon).await?;
     }

@@ -1,6 +1,5 @@
 //! A server to provision, on which the steps of `host.sh` run over SSH.
 
-use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::process::Stdio;
 use std::time::Duration;
@@ -59,6 +58,14 @@ pub struct Host {
     runs_cloud_init: bool,
 }
 
+/// A package that is unpacked on a host.
+pub struct Staged {
+    /// The version that the package's programs report.
+    pub version: String,
+    /// Whether the host already runs the package's programs.
+    pub is_current: bool,
+}
+
 /// A connection to a host's daemon, and the daemon's status at that time.
 pub struct DaemonConnection {
     pub client: Client,
@@ -101,8 +108,7 @@ impl Host {
     }
 
     fn from_probe(destination: &Destination, output: &str) -> Option<Self> {
-        let facts: BTreeMap<&str, &str> = output.lines().filter_map(|line| line.split_once('=')).collect();
-        let fact = |key: &str| facts.get(key).copied();
+        let fact = |key: &str| fact(output, key);
         let platform = Platform {
             arch: fact("arch")?.to_owned(),
             glibc: GlibcVersion::parse(fact("glibc")?),
@@ -125,12 +131,13 @@ impl Host {
         failure.into().with_subject(&self.destination.to_string())
     }
 
-    /// Uploads and unpacks the package. Returns whether the host already runs the package's binaries.
-    pub async fn stage(&self, package: &Package) -> Result<bool> {
+    /// Uploads and unpacks the package.
+    pub async fn stage(&self, package: &Package) -> Result<Staged> {
         let file = std::fs::File::open(&package.path)?;
         self.report(format_args!("uploading {} ({})", package.name, format_memory(file.metadata()?.len())));
         let output = self.run_step(&["stage", package.format.name(), &package.sha256], file.into()).await?;
-        Ok(output.lines().any(|line| line == "current=yes"))
+        let version = fact(&output, "version").unwrap_or_default().to_owned();
+        Ok(Staged { version, is_current: fact(&output, "current") == Some("yes") })
     }
 
     /// Installs the staged package and starts or restarts the daemon.
@@ -180,9 +187,8 @@ impl Host {
     /// Runs a step that prints `KEY=VALUE`, and returns the value.
     async fn read_fact(&self, step: &str, key: &str) -> Result<String> {
         let output = self.run_step(&[step], Stdio::null()).await?;
-        let value = output.lines().rev().find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
         let invalid = || self.failure(Failure::failed("unexpected output over SSH")).cause(output.trim());
-        value.filter(|value| !value.is_empty()).map(str::to_owned).ok_or_else(invalid)
+        fact(&output, key).filter(|value| !value.is_empty()).map(str::to_owned).ok_or_else(invalid)
     }
 
     /// Connects like [`Self::connect_daemon`], and unlocks the manager if it is locked.
@@ -220,6 +226,11 @@ impl Host {
         let client = Client::for_node(Tunnel::to_node(self.destination.clone(), swarmctl).connect().await?);
         DaemonConnection::new(client).await.map_err(|failure| self.failure(failure))
     }
+}
+
+/// Returns the value of the last line `KEY=VALUE` in the output of a step.
+fn fact<'a>(output: &'a str, key: &str) -> Option<&'a str> {
+    output.lines().rev().find_map(|line| line.strip_prefix(key)?.strip_prefix('='))
 }
 
 fn script_command<'a>(step: &[&'a str]) -> Vec<&'a str> {

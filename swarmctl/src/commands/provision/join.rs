@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroUsize;
 
 use futures_util::{StreamExt, TryStreamExt, future, stream};
-use swarm_proto::{legacy, v1};
+use swarm_proto::{FOREIGN_ADDRESS_TRAILER, UNREACHABLE_TRAILER, v1};
 
 use super::health::{self, HealthGoal};
 use super::host::{DaemonConnection, Host, PARALLEL_UPLOADS};
@@ -160,11 +160,23 @@ async fn install(host: &Host, package: &Package) -> Result<()> {
 fn check_cluster(host: &Host, daemon: &DaemonConnection, cluster: &str) -> Result<()> {
     let current_id = &daemon.status.cluster_id;
     if current_id.is_empty() || current_id == cluster {
-        return Ok(());
+        return check_version(host, &daemon.status);
     }
     Err(host
         .failure(Failure::failed(format!("the host is already a node of cluster {current_id}")))
         .hint("omit this host; to extend its cluster, use swarmctl node add with a context of that cluster"))
+}
+
+/// An old daemon would ignore the options that it does not know, e.g. the request for a rebuild.
+fn check_version(host: &Host, status: &v1::LocalStatus) -> Result<()> {
+    swarm_client::require_supported_format(status.state_format).map_err(|_| {
+        let hint = if status.cluster_id.is_empty() {
+            "stop swarmd on that host, and repeat the command with a current package"
+        } else {
+            "swarmctl cluster upgrade"
+        };
+        host.failure(Failure::failed(format!("swarmd {} is too old", status.version))).hint(hint)
+    })
 }
 
 fn name_in_use_failure(host: &Host, name: &str) -> Failure {
@@ -218,10 +230,10 @@ pub(super) async fn request_join(
 
 /// Explains a failed init or join.
 fn node_failure(host: &Host, error: tonic::Status) -> Failure {
-    let hint = if legacy::reached_no_manager(&error) {
+    let hint = if error.metadata().contains_key(UNREACHABLE_TRAILER) {
         "open the cluster's ports in the security group, ufw or firewalld (\"Firewalls\" in docs/start/install.md), \
          and run this command again; every host must reach the managers at their own addresses"
-    } else if legacy::has_foreign_address(&error) {
+    } else if error.metadata().contains_key(FOREIGN_ADDRESS_TRAILER) {
         "omit --advertise-addr or pass an interface name; a cloud server's public address is usually behind NAT"
     } else {
         return host.failure(error);

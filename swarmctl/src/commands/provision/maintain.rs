@@ -125,7 +125,7 @@ async fn connect(context: Result<Target>, args: &MaintainArgs) -> Result<(Vec<Me
             "add a running manager to the host arguments; to leave it unchanged, also pass it to --skip",
         )
     })?;
-    Ok((members, Client::for_node(channel)))
+    Ok((members, Client::for_node(channel).gated()))
 }
 
 async fn check_host(host: &Host, args: &MaintainArgs) -> Result<()> {

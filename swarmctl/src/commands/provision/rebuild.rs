@@ -131,12 +131,6 @@ async fn restore_state(
     backup: &ClusterBackup,
     args: &RebuildArgs,
 ) -> Result<()> {
-    // An older daemon would ignore the request for a rebuild, and resume the schedules of the volumes.
-    if let Some((host, _)) = hosts.iter().zip(daemons).find(|(_, it)| it.status.state_format == 0) {
-        return Err(host
-            .failure(Failure::failed("swarmd is too old for a rebuild"))
-            .hint("stop swarmd on that host, and repeat the command with a newer --package"));
-    }
     let (host, first) = (&hosts[0], daemons[0].refreshed().await?);
     if first.status.cluster_id.is_empty() {
         host.report("restoring the images and the cluster state");
@@ -153,12 +147,6 @@ async fn prepare_jobs(manager: &Client, backup: &ClusterBackup, holds_jobs: bool
         .retry(|| async { manager.clusters().get_backups(v1::GetClusterBackupsRequest::default()).await })
         .await?;
     if holds_jobs {
-        crate::connection::older_managers::require_format(
-            manager,
-            swarm_model::RestoreRun::FORMAT,
-            "--hold-jobs",
-        )
-        .await?;
         let request = v1::ContinueRebuildRequest { step: Step::HoldJobs.into() };
         manager.retry(|| async { manager.clusters().continue_rebuild(request).await }).await?;
     }

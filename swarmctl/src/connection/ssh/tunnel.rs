@@ -11,12 +11,13 @@ use swarm_proto::v1;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tonic::transport::{Channel, Endpoint, Uri};
 
-use super::{Destination, LOGIN_TIMEOUT, MAX_OUTPUT_BYTES, connection, errors, remote_command};
+use super::{Destination, LOGIN_TIMEOUT, MAX_OUTPUT_BYTES, connection, errors};
 use crate::failure::{Failure, FailureCode, Result};
 
 /// The marker that the relay prints when it is ready. Shell startup files may print other text before it.
 const READY_MARKER: &str = "swarmctl-relay-1\n";
-/// The relay prints this before [`READY_MARKER`] if its daemon supports links.
+/// The relay prints this before [`READY_MARKER`] to announce links. Without them, a cluster that is too old can still
+/// report its state format.
 const LINK_MARKER: &str = "swarmctl-link-1\n";
 /// The exit code of `ssh` for its own errors.
 const SSH_FAILURE: i32 = 255;
@@ -155,12 +156,6 @@ impl Tunnel {
         let code = child.wait().await?.code();
         *exit_code = code;
         let stdout = String::from_utf8_lossy(&start);
-        if code == Some(FailureCode::Usage as i32) && remote_command::own_output(&stdout).is_some() {
-            return Err(Failure::failed(format!(
-                "{host}: the installed swarmctl is too old for access over SSH"
-            ))
-            .hint("upgrade the hosts: swarmctl cluster upgrade HOST..."));
-        }
         Err(errors::session_failure(host, code, &stdout, &stderr.await.unwrap_or_default()))
     }
 }
@@ -183,12 +178,7 @@ pub async fn relay(daemon: Channel, socket: &Path, manager_of: Option<&str>) -> 
             );
         }
     }
-    let probe = link::is_supported(Box::new(tokio::net::UnixStream::connect(socket).await?));
-    let markers = [
-        if tokio::time::timeout(STATUS_TIMEOUT, probe).await == Ok(true) { LINK_MARKER } else { "" },
-        READY_MARKER,
-    ]
-    .concat();
+    let markers = [LINK_MARKER, READY_MARKER].concat();
     let (from_daemon, mut to_daemon) = tokio::net::UnixStream::connect(socket).await?.into_split();
     let mut output = BufReader::with_capacity(RELAY_BUFFER_BYTES, markers.as_bytes().chain(from_daemon));
     let (mut stdin, mut stdout) =

@@ -149,7 +149,6 @@ impl<'a> Turn<'a> {
         let mut has_reported = false;
         let wait = async {
             let request = || v1::GetCapacityRequest { node: node_id.clone(), name: String::new() };
-            // Older managers give no advice.
             while let Ok(report) =
                 self.manager.retry(|| async { self.manager.overview().get_capacity(request()).await }).await
                 && let Some(node) = report.get_ref().nodes.iter().find(|it| it.has_member_down)
