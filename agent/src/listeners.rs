@@ -105,9 +105,17 @@ fn exceeds_own_connections(active_opens: u64, passive_opens: u64, loopback_packe
 }
 
 fn has_accepted_from_outside(pid: i32) -> Option<bool> {
-    let process = Process::new(pid).ok()?;
-    let (snmp, packets) = (process.snmp().ok()?, process.dev_status().ok()?.get("lo")?.recv_packets);
-    Some(exceeds_own_connections(snmp.tcp_active_opens, snmp.tcp_passive_opens, packets))
+    let [active, passive] = tcp_counters(pid, ["ActiveOpens", "PassiveOpens"])?;
+    let packets = Process::new(pid).ok()?.dev_status().ok()?.get("lo")?.recv_packets;
+    Some(exceeds_own_connections(active?, passive?, packets))
+}
+
+/// Reads counters of the network namespace of `pid`. `procfs` rejects this file on kernels without UDP-Lite.
+pub(crate) fn tcp_counters<const N: usize>(pid: i32, names: [&str; N]) -> Option<[Option<u64>; N]> {
+    let snmp = std::fs::read_to_string(format!("/proc/{pid}/net/snmp")).ok()?;
+    let mut rows = snmp.lines().filter(|line| line.starts_with("Tcp:")).map(str::split_whitespace);
+    let counters = rows.next()?.zip(rows.next()?);
+    Some(names.map(|name| counters.clone().find(|it| it.0 == name)?.1.parse().ok()))
 }
 
 /// A closed connection stays in the table for a minute if the server closed it first.

@@ -61,7 +61,7 @@ fn sample_usage(task: &Assignment, container: &Container) -> Option<UsageSample>
 
 /// Reads the counter of established TCP connections, which covers IPv4 and IPv6 and needs no walk of the socket table.
 fn established_tcp_count(pid: i32) -> Option<u64> {
-    Some(procfs::process::Process::new(pid).ok()?.snmp().ok()?.tcp_curr_estab)
+    crate::listeners::tcp_counters(pid, ["CurrEstab"])?[0]
 }
 
 /// Sums the samples by service. A CPU rate needs two samples, so a container counts from its second sample. Only ready
