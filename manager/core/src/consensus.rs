@@ -12,7 +12,6 @@ mod message;
 mod peer_formats;
 mod proposals;
 mod rollback;
-mod snapshot;
 mod stale_rejections;
 mod vote_guard;
 

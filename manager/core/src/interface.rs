@@ -323,3 +323,11 @@ pub enum CloseReason {
     #[error("this manager has stopped")]
     Stopped,
 }
+
+/// Embeds the state in the message of an [`Effect::SendSnapshot`], for transports without streams.
+pub fn embed_snapshot(message: &Bytes, state: &StateCapture) -> Bytes {
+    use prost011::Message as _;
+    let mut message = raft::eraftpb::Message::decode(&**message).expect("it was encoded by the core");
+    message.snapshot.get_or_insert_default().data = state.chunks().collect::<Vec<_>>().concat();
+    Bytes::from(message.encode_to_vec())
+}

@@ -1,9 +1,7 @@
-//! The logic of a manager: replicated store, Raft, admission, scheduling, orchestration and dispatch.
+//! The logic of a manager: Raft, the leader and the event loop, above the crates in `api`, `decisions` and `state`.
 //!
-//! The crate is a pure state machine without I/O, async, clock, threads or global randomness. All input and output goes
-//! through [`interface`].
-//!
-//! The modules are listed in layers, from the top down. A module imports only from its own layer and the layers below.
+//! These crates are a pure state machine without I/O, async, clock, threads or global randomness. All input and output
+//! goes through [`interface`].
 #![forbid(unsafe_code)]
 #![warn(clippy::iter_over_hash_type)]
 
@@ -19,25 +17,11 @@ pub mod interface;
 mod leader;
 mod watch;
 
-// The API's operations: validation of commands, and queries.
-mod admission;
-pub mod api;
-mod overview;
-mod queries;
-mod views;
-
-// The scheduler and the orchestrator.
-pub mod orchestrator;
-mod placement;
-pub mod scheduler;
-
-// State that the leader observes from the agents' reports and does not replicate.
-mod observed;
-
-// Replicated state.
-mod randomness;
-mod store;
-
 pub use manager_core::{AppliedState, ManagerCore, StartError, WRITE_BATCH_THRESHOLD};
 pub use store::first_raft_id;
 pub use store::format_versions::unsupported_feature;
+pub use swarm_manager_api::api;
+use swarm_manager_api::{admission, overview, queries, views};
+use swarm_manager_decisions::{observed, placement};
+pub use swarm_manager_decisions::{orchestrator, scheduler};
+use swarm_manager_state::{randomness, store};

@@ -308,7 +308,7 @@ mod tests {
     use crate::ManagerCore;
     use crate::interface::{self, Config, Effect, LogEntry};
     use crate::store::first_raft_id;
-    use crate::store::tests::{cluster, node};
+    use swarm_fixtures::{cluster, node};
 
     const NOW: Timestamp = Timestamp::from_micros(5_000_000);
 

@@ -185,7 +185,8 @@ impl SimulatedCluster {
                 }
                 Effect::SendRaft { to, message } => self.messages.push_back((to, message)),
                 Effect::SendSnapshot { to, message, state } => {
-                    self.messages.push_back((to, state.embed_in_message(&message)));
+                    self.messages
+                        .push_back((to, swarm_manager_core::interface::embed_snapshot(&message, &state)));
                 }
                 Effect::Reply { id, result } => {
                     if let Ok(AnyResponse::Images(images)) = &result {

@@ -122,7 +122,9 @@ impl ThreeManagers {
             let raft_out: RaftSender = Box::new(move |to, outgoing| {
                 let message = match outgoing {
                     OutgoingRaftMessage::Message(message) => message,
-                    OutgoingRaftMessage::Snapshot(message, state) => state.embed_in_message(&message),
+                    OutgoingRaftMessage::Snapshot(message, state) => {
+                        swarm_manager_core::interface::embed_snapshot(&message, &state)
+                    }
                 };
                 if let Some(engine) = wires.lock().unwrap_or_else(PoisonError::into_inner).get(&to) {
                     let _ = engine.enqueue(InboxItem::Event(Event::Raft { message }, None));

@@ -11,7 +11,7 @@ pub enum Audience {
     /// Operators of any role, who may inspect, watch and read logs.
     Readers,
     /// Operators who may change services, tasks, images and volumes. Options that give root access to a node still
-    /// require an admin (`manager/core/src/admission/host_access.rs`).
+    /// require an admin (`manager/core/api/src/admission/host_access.rs`).
     Deployers,
     /// Operators who may change everything.
     Admins,

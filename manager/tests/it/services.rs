@@ -1,6 +1,6 @@
 //! Tests of the service API, from the operator's request to the agent's status report and the watch stream.
 
-use swarm_model::{PREVIOUS_FORMAT, STATE_FORMAT};
+use swarm_model::PREVIOUS_FORMAT;
 use swarm_proto::v1;
 use swarm_proto::v1::watch_event::Event;
 use tonic::Code;

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::{ClusterEncryption, ClusterId, DataPort, MAX_CERTIFICATE_LIFE, SpecError, Timestamp};
 
 /// The newest format of the replicated state that this version reads and writes. Increase it for any action, field or
-/// way of applying an action that an older manager would misread or drop. `manager/core/src/store/format_versions.rs`
+/// way of applying an action that an older manager would misread or drop. `manager/core/state/src/store/format_versions.rs`
 /// marks what the newest format adds.
 pub const STATE_FORMAT: u32 = 17;
 

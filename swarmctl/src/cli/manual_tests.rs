@@ -33,7 +33,8 @@ const DIRECTORIES: &[&str] = &[
     "swarmctl",
 ];
 /// A path in the manual starts in one of these directories.
-const PATH_BASES: [&str; 2] = [".", "manager/core/src"];
+const PATH_BASES: [&str; 5] =
+    [".", "manager/core/src", "manager/core/api/src", "manager/core/decisions/src", "manager/core/state/src"];
 
 #[derive(Default)]
 struct Page {

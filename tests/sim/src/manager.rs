@@ -317,7 +317,7 @@ impl World {
             }
             Effect::SendRaft { to, message } => self.send_raft(index, to, message),
             Effect::SendSnapshot { to, message, state } => {
-                self.send_raft(index, to, state.embed_in_message(&message))
+                self.send_raft(index, to, swarm_manager_core::interface::embed_snapshot(&message, &state))
             }
             Effect::Reply { id, result } => self.handle_response(index, id, result),
             Effect::Session { session, message } => {

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use prost011::Message as _;
 use raft::eraftpb::{EntryType, Message, MessageType};
 
-use super::snapshot::{self, TruncatedSnapshot};
 use crate::interface::StoredObject;
+use crate::store::snapshot::{self, TruncatedSnapshot};
 
 #[derive(Debug)]
 pub(super) struct ReceivedSnapshot {

@@ -7,8 +7,8 @@ use swarm_model::{ManagerMessage, NodeId, Route, RoutesApplied, RoutesDelta, Ser
 use super::{RouteTasks, Routes};
 use crate::interface::{Effect, SessionId};
 use crate::observed::TaskObservations;
-use crate::store::tests::{cluster, node, service};
 use crate::store::{Action, Payload, Store};
+use swarm_fixtures::{cluster, node, service};
 
 /// Returns a store in which the services 1 and 2 have routes with these paths.
 fn store_with(paths: [&[&str]; 2]) -> Store {

@@ -28,7 +28,7 @@ impl TaskSpecs {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::tests::service;
+    use swarm_fixtures::service;
 
     #[test]
     fn a_spec_is_shared_while_its_revision_is_stored_and_freed_afterwards() {

@@ -46,7 +46,7 @@ mod gates {
 
 mod mesh {
     use super::*;
-    use crate::store::tests::ingress_port;
+    use swarm_fixtures::ingress_port;
 
     const WEB: ServiceId = ServiceId::from_u128(1);
     const PORT: (Protocol, u16) = (Protocol::Tcp, 8080);
@@ -256,8 +256,8 @@ mod files {
     };
 
     use super::*;
-    use crate::store::tests::{cluster, node as member, service};
     use crate::store::{Action, NewContent, NewTask, Payload, Store};
+    use swarm_fixtures::{cluster, node as member, service};
 
     const TASK: TaskId = TaskId::from_u128(1);
     const COUNT: u128 = 7;

@@ -31,7 +31,7 @@ mod tests {
 
     #[test]
     fn the_limits_are_those_of_the_managers() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../manager/core/src/admission/stack.rs");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../manager/core/api/src/admission/stack.rs");
         let source = std::fs::read_to_string(path).unwrap().replace('_', "");
         assert!(source.contains(&format!("MAXSTACKSERVICES: usize = {MAX_STACK_SERVICES};")));
         assert!(source.contains(&format!("MAXOTHEROBJECTS: usize = {MAX_OTHER_OBJECTS};")));

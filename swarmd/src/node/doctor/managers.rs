@@ -5,7 +5,6 @@ use std::time::{Duration, Instant, SystemTime};
 use swarm_pki::{Credentials, Dialler};
 use swarm_proto::v1;
 use swarm_proto::v1::certificate_authority_client::CertificateAuthorityClient;
-use tonic::Code;
 
 use super::Finding;
 

@@ -31,7 +31,7 @@ impl Planner {
         if !plan.actions.is_empty() {
             draft.changed_services.insert(service.id);
         }
-        self.state.apply_to_scheduler(&plan.actions, service.id, draft);
+        super::bookkeeping::apply_to_scheduler(&mut self.state, &plan.actions, service.id, draft);
         let mut wanted = created_tasks(service, &plan.actions, &self.capacity_moves, draft.store);
         let replacements = waiting_replacements(service.id, &plan.actions, draft.store);
         for task in &replacements {

@@ -6,8 +6,8 @@ use super::*;
 
 /// The files and directories with the checks of a deployment.
 const SOURCES: &[&str] = &[
-    "manager/core/src/admission",
-    "manager/core/src/admission.rs",
+    "manager/core/api/src/admission",
+    "manager/core/api/src/admission.rs",
     "manager/src/images/error.rs",
     "manager/src/operations/services.rs",
     "manager/src/operations/stacks.rs",
