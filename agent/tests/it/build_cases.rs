@@ -86,6 +86,7 @@ enum CheckKind {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn buildkit_and_buildah_cases_give_the_expected_results() {
     let Some(cases) = shared_data("build/cases") else { return };
     let links = Links::read(cases.parent().unwrap());

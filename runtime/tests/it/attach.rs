@@ -68,6 +68,7 @@ fn a_container_with_a_terminal_keeps_it_without_a_client() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_slow_client_blocks_nothing_and_is_notified_of_skipped_output() {
     let host = Host::new();
     let script = "read line; seq 500000; read line; echo last; exit 2";

@@ -55,6 +55,7 @@ fn a_follower_sees_output_as_it_comes() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_flood_does_not_stop_the_container() {
     let host = Host::new();
     let run = host.run(host.shell("flood", "yes | head -c 2000000; exit 4"));

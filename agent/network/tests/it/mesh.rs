@@ -129,6 +129,7 @@ fn tasks_reach_the_outside_with_their_nodes_address() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn removing_a_backend_under_load_fails_no_connection() {
     with_nodes(2, |world| {
         let tasks: Vec<_> =

@@ -439,6 +439,7 @@ fn a_restart_of_the_daemon_disturbs_no_network() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_held_port_delays_new_connections_until_it_is_released_or_expires() {
     with_network(1, |world, net| {
         let [server, client] = [0, 1].map(|number| net.start_task(world, 1, number));

@@ -61,6 +61,7 @@ fn a_host_program_keeps_a_port_in_the_ephemeral_range() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn a_program_that_rebinds_to_loopback_loses_the_other_addresses() {
     with_nodes(1, |world| {
         let task = world.start_task(1, 0, "web.1");
@@ -124,6 +125,7 @@ fn a_late_unprivileged_listener_cannot_hijack_loopback() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn an_earlier_unprivileged_loopback_listener_keeps_its_port_while_restarting() {
     with_nodes(1, |world| {
         let task = world.start_task(1, 0, "web.1");

@@ -159,6 +159,7 @@ fn no_sender_is_refused_or_cut_off_while_backends_are_added() {
 }
 
 #[test]
+#[ignore = "long; run tools/test --all long"]
 fn no_sender_is_refused_or_cut_off_while_the_daemon_restarts() {
     assert_translated_during_restarts(RESTART_COUNT / 5);
 }
