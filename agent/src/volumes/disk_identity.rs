@@ -305,7 +305,7 @@ mod stored_tests {
 
     #[test]
     fn stored_records_detect_missing_volumes() {
-        for recording in swarm_stored::recordings() {
+        for recording in swarm_stored::recordings_since(12) {
             let store =
                 VolumeStore::new(recording.path("unmounted"), recording.path("worker/agent/state/tasks"));
             assert!(store.check_identity("data").is_err() && store.check_identity("unknown").is_ok());

@@ -1,6 +1,6 @@
 //! Tests that container directories of earlier releases are read without losing fields.
 
-use swarm_stored::{Encoding, assert_json_kept, check_samples, entries, recordings};
+use swarm_stored::{Encoding, assert_json_kept, check_samples, entries, recordings, recordings_since};
 
 use super::*;
 use crate::logs::{ReadOptions, Reader, Stream};
@@ -57,7 +57,7 @@ fn recorded_shared_directories_are_restored() {
         flags: Default::default(),
     };
     let spec = ContainerSpec { mounts: vec![mount], ..ContainerSpec::default() };
-    for recording in recordings() {
+    for recording in recordings_since(12) {
         assert_eq!(
             SharedDirectories::open(&recording.path(CONTAINERS_PATH)).unwrap().dirs_containing_sources(&spec),
             [shared]

@@ -61,16 +61,18 @@ impl TestWorld {
         world
     }
 
-    /// Starts the only manager of a real cluster from its `disk`, and an agent for each of `nodes`. The manager's node
+    /// Starts the managers of a real cluster from their `disks`, and an agent for each of `nodes`. The managers' nodes
     /// must come first.
-    pub fn with_recorded_cluster(disk: RecoveredState, nodes: &[Arc<Node>]) -> Self {
+    pub fn with_recorded_cluster(disks: &[RecoveredState], nodes: &[Arc<Node>]) -> Self {
         let mut world = Self::new(1);
-        world.sim.now = disk.latest_timestamp().expect("the log has an entry");
+        world.sim.now =
+            disks.iter().filter_map(RecoveredState::latest_timestamp).max().expect("a log has an entry");
         world.add_hosts_up_to(nodes.len() - 1);
-        let manager = &mut world.sim.managers[0];
-        (manager.node, manager.raft_id) = (nodes[0].id, nodes[0].raft_id.expect("the node is a manager"));
-        manager.disk = Disk::with_content(disk);
-        world.start(0);
+        for ((manager, node), disk) in world.sim.managers.iter_mut().zip(nodes).zip(disks) {
+            (manager.node, manager.raft_id) = (node.id, node.raft_id.expect("the node is a manager"));
+            manager.disk = Disk::with_content(disk.clone());
+        }
+        (0..disks.len()).for_each(|manager| world.start(manager));
         nodes
             .iter()
             .enumerate()

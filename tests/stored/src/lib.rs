@@ -7,7 +7,7 @@
 //!   in a recording belong to that throw-away cluster.
 //! - `samples/NAME.txt` holds encoded values of one stored type, with every field and variant that the type can reach.
 //!   See [`check_samples`].
-//! - `released-N.txt` lists the tables, fields and variants of the released state format N, which must not change.
+//! - `released-N.txt` lists the tables, fields and variants of the previous release's state format N, which must not change.
 //!
 //! Most stored types are private, so their tests are in their own crates. All have `stored_` in their name, and none needs root:
 //! `cargo test --workspace stored_`.
@@ -20,7 +20,7 @@ mod tree;
 
 use std::path::{Path, PathBuf};
 
-pub use recording::{Recording, assert_json_kept, entries, recorded_formats, recordings};
+pub use recording::{Recording, assert_json_kept, entries, recorded_formats, recordings, recordings_since};
 pub use samples::{Encoding, check_samples};
 pub use tree::UntypedValue;
 

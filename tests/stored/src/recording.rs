@@ -1,4 +1,15 @@
 //! The files of a real cluster, as `tools/record-stored` packed them. That script lists the contents.
+//!
+//! Older recordings have only what their releases could store:
+//!
+//! | Since format | Contents |
+//! | --- | --- |
+//! | 0 | The data directories, keys and contexts, `plain.backup` and `locked.backup`. The file `record` is the script that recorded format 0. |
+//! | 12 | Stacks, networks, warm copies, `volume-backups` and `volume.tar` |
+//! | 13 | `commit`, which format 0 has too |
+//! | 14 | `stacks`, `encrypted-backups` and `backup.key` |
+//! | 15 | The trash, `images.backup`, `cluster-backups` and `app.tar` |
+//! | 16 | `busy` |
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -29,11 +40,16 @@ pub fn recorded_formats() -> Vec<u32> {
 }
 
 pub fn recordings() -> impl Iterator<Item = Recording> {
-    recorded_formats().into_iter().map(Recording::unpack)
+    recordings_since(0)
+}
+
+pub fn recordings_since(first_format: u32) -> impl Iterator<Item = Recording> {
+    recorded_formats().into_iter().filter(move |format| *format >= first_format).map(Recording::unpack)
 }
 
 impl Recording {
-    fn unpack(format: u32) -> Self {
+    /// Panics if the format has no recording.
+    pub fn unpack(format: u32) -> Self {
         let archive = data_directory().join(format!("format-{format}.tar.gz"));
         let directory = tempfile::tempdir().expect("a temporary directory");
         let mut tar = Command::new("tar");

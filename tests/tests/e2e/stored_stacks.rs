@@ -6,7 +6,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use swarm_stored::Recording;
+use swarm_stored::{Recording, recordings_since};
 use swarm_test_support::run_bounded;
 use swarm_tests::e2e::{Cluster, Options, Output};
 
@@ -18,19 +18,27 @@ secrets: {token: {file: stack-secret}}
 volumes: {files: {}}
 "#;
 
+/// The fields that the first `up` changes, as the release with this format derived other values from the Compose file.
+fn planned_changes(format: u32, stack: &str) -> &'static [&'static str] {
+    match (format, stack) {
+        (12, _) => &[],
+        _ => &[],
+    }
+}
+
 /// The first recording with data in the trash, and with images in its cluster backups.
 const TRASH_AND_IMAGES_FORMAT: u32 = 15;
 
 #[test]
-fn recorded_stacks_have_an_empty_plan_and_keep_their_tasks() {
+fn recorded_stacks_have_only_the_listed_changes_in_their_plans() {
     std::thread::scope(|scope| {
-        swarm_stored::recordings().for_each(|recording| _ = scope.spawn(move || check(&recording)));
+        recordings_since(12).for_each(|recording| _ = scope.spawn(move || check(&recording)));
     });
 }
 
 #[test]
 fn recorded_backups_restore_their_images() {
-    for recording in swarm_stored::recordings().filter(|it| it.format >= TRASH_AND_IMAGES_FORMAT) {
+    for recording in recordings_since(TRASH_AND_IMAGES_FORMAT) {
         let key = recording.path("backup.key");
         let identity = ["--identity", key.to_str().unwrap()];
         for (backup, flags) in [("images.backup", &[][..]), ("cluster-backups", &identity)] {
@@ -49,7 +57,7 @@ fn recorded_backups_restore_their_images() {
 
 #[test]
 fn the_recorded_trash_is_recovered() {
-    for recording in swarm_stored::recordings().filter(|it| it.format >= TRASH_AND_IMAGES_FORMAT) {
+    for recording in recordings_since(TRASH_AND_IMAGES_FORMAT) {
         let cluster = upgrade(&recording);
         let volumes = cluster.data(1).join("volumes");
         fs::create_dir_all(&volumes).unwrap();
@@ -77,7 +85,7 @@ fn entries(archive: &[u8]) -> BTreeMap<PathBuf, Vec<u8>> {
     entries
 }
 
-fn copy(source: &Path, directory: &Path) {
+pub fn copy(source: &Path, directory: &Path) {
     assert!(run_bounded(Command::new("cp").arg("-a").arg(source).arg(directory)).unwrap().status.success());
 }
 
@@ -94,9 +102,7 @@ fn upgrade(recording: &Recording) -> Cluster {
     let cluster = restore(recording, "plain.backup", &[]);
     copy(&recording.path("manager/manager/images"), &cluster.data(1).join("manager"));
     cluster.ctl_ok("node rm --force node-2");
-    if recording.format < swarm_model::STATE_FORMAT {
-        cluster.wait_stdout("events --since 1h", |events| events.contains("all nodes are upgraded"));
-    }
+    cluster.wait_current_format();
     cluster
 }
 
@@ -114,9 +120,27 @@ fn check(recording: &Recording) {
         fs::write(cluster.directory().join("compose.yaml"), file).unwrap();
         let run = |line: &str| Output::of(cluster.ctl_command(1, line).current_dir(cluster.directory()));
         let tasks = run(&format!("stack ps -q {stack}")).stdout;
-        let plan = run(&format!("stack plan {stack}"));
-        assert_eq!(plan.code, 0, "format {}: {plan:?}", recording.format);
+        let plan = run(&format!("stack plan --format json {stack}"));
+        let expected = planned_changes(recording.format, stack);
+        assert_eq!(changed_fields(&plan.stdout), expected, "format {}: {plan:?}", recording.format);
+        plan.assert_code(if expected.is_empty() { 0 } else { 2 });
         run(&format!("up --detach -p {stack}")).assert_code(0);
-        assert_eq!(run(&format!("stack ps -q {stack}")).stdout, tasks, "format {}", recording.format);
+        run(&format!("stack plan {stack}")).assert_code(0);
+        if expected.is_empty() {
+            assert_eq!(run(&format!("stack ps -q {stack}")).stdout, tasks, "format {}", recording.format);
+        }
     }
+}
+
+/// Returns each changed field of a plan as "SERVICE FIELD", without the stack's prefix. Panics at any other change.
+fn changed_fields(plan: &str) -> Vec<String> {
+    let mut changed = Vec::new();
+    for line in plan.lines() {
+        let change: serde_json::Value = serde_json::from_str(line).unwrap();
+        assert!(change["Act"] == "update" && change["Kind"] == "service", "{line}");
+        let (_, service) = change["Name"].as_str().unwrap().split_once('_').unwrap();
+        let fields = change["Fields"].as_array().unwrap().iter();
+        changed.extend(fields.map(|field| format!("{service} {}", field["Field"].as_str().unwrap())));
+    }
+    changed
 }

@@ -19,7 +19,7 @@ fn with_owner_of(directory: &Path, archive: &[u8]) -> Vec<u8> {
 
 #[test]
 fn a_recorded_archive_is_restored_without_loss() {
-    for recording in swarm_stored::recordings() {
+    for recording in swarm_stored::recordings_since(12) {
         let volume = recording.path("restored");
         fs::create_dir(&volume).unwrap();
         unpack(&*with_owner_of(&volume, &recording.read("volume.tar")), &volume).unwrap();

@@ -20,7 +20,7 @@ fn open(recording: &Recording, directory: &str) -> DirectoryStore {
 
 #[test]
 fn recorded_backups_hold_the_archive_of_their_volume() {
-    for recording in swarm_stored::recordings() {
+    for recording in swarm_stored::recordings_since(12) {
         let store = open(&recording, "volume-backups");
         let backups = store.list().unwrap();
         assert!(backups.iter().all(|it| !it.is_unverified && !it.is_inconsistent && !it.is_incomplete));

@@ -19,7 +19,10 @@ fn recorded_images_are_complete_and_stay_unpacked() {
     for recording in recordings() {
         let directory = recording.path("worker/agent/images");
         // In any other boot, layers that were not synced yet are discarded.
-        let boot = entries(&directory.join("layers/unsynced")).remove(0);
+        let boot = match recording.format {
+            0 => "unrecorded".into(),
+            _ => entries(&directory.join("layers/unsynced")).remove(0),
+        };
         let boot = boot.file_name().unwrap().to_str().unwrap();
         let layers =
             LayerStore::open_in_boot(&directory.join("layers"), UnpackLimits::DEFAULT, boot).unwrap();

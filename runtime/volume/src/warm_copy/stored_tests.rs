@@ -1,6 +1,6 @@
 //! Checks that warm copies written by earlier releases can be read without loss.
 
-use swarm_stored::{Encoding, check_samples, entries, recordings};
+use swarm_stored::{Encoding, check_samples, entries, recordings_since};
 
 use super::*;
 
@@ -12,7 +12,7 @@ fn samples_are_read_without_loss() {
 
 #[test]
 fn a_recorded_copy_can_replace_its_volume() {
-    for recording in recordings() {
+    for recording in recordings_since(12) {
         let directory = recording.path("manager/volumes");
         let copies = entries(&directory);
         let id =

@@ -1,27 +1,19 @@
 //! Compares the objects that this version loads with the objects that the release wrote, and starts managers from them.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddrV4};
-use std::time::Duration;
 
 use swarm_image::ContentStore;
 use swarm_manager::backup::{Backup, BackupReader};
-use swarm_manager::checkpoint::CheckpointStore;
 use swarm_manager::keys::{Keyring, OpenedKeyFile, UnlockKey};
-use swarm_manager::raft_log::SegmentLog;
 use swarm_manager::{Manager, ManagerConfig};
-use swarm_manager_core::api::{GetImage, GetSecrets, StateCapture};
-use swarm_manager_core::interface::{ObjectKey, RecoveredState, StoredObject};
+use swarm_manager_core::api::GetImage;
 use swarm_manager_core::recovery::SalvagedState;
-use swarm_model::{EngineDescription, Platform, Resources, STATE_FORMAT};
+use swarm_model::{EngineDescription, Platform, Resources};
 use swarm_pki::Credentials;
-use swarm_proto::v1::StateSummary;
-use swarm_sim::script::TestWorld;
-use swarm_stored::{Recording, UntypedValue, recordings};
+use swarm_stored::{Recording, recordings};
 
+use crate::files::{MANAGER_DIRECTORY, assert_kept, backup_objects, read_disk, replay};
 use crate::recorded_values;
-
-const MANAGER_DIRECTORY: &str = "manager/manager";
 
 fn unlock_key(recording: &Recording) -> UnlockKey {
     recording.text("unlock-key").parse().unwrap()
@@ -34,47 +26,10 @@ fn keyring(recording: &Recording) -> Keyring {
     locked.unlock(&unlock_key(recording)).unwrap()
 }
 
-/// Reads the manager's directory, using a copy of its data key from before autolock was enabled.
-fn read_disk(recording: &Recording) -> RecoveredState {
-    let OpenedKeyFile::Unlocked(keyring) = Keyring::open(&recording.path("unlocked")).unwrap() else {
-        panic!("locked")
-    };
-    let directory = recording.path(MANAGER_DIRECTORY);
-    let (_, checkpoint) = CheckpointStore::open(&directory.join("state"), keyring.key()).unwrap();
-    let (_, log) = SegmentLog::open(&directory.join("log"), keyring.key()).unwrap();
-    RecoveredState { checkpoint, hard_state: log.hard_state, entries: log.entries }
-}
-
-/// Splits the unencrypted backup into objects without decoding them. Each key and value follows its 32-bit length.
-fn backup_objects(recording: &Recording) -> (StateSummary, Vec<StoredObject>) {
-    let mut reader = swarm_proto::backup::BackupDecoder::default();
-    let bytes = reader.push(&recording.read("plain.backup")).unwrap().concat();
-    let mut rest = &bytes[..];
-    let mut next = || {
-        let length = u32::from_be_bytes(rest.split_off(..4)?.try_into().unwrap());
-        Some(rest.split_off(..length as usize).unwrap().to_vec())
-    };
-    let objects =
-        std::iter::from_fn(|| Some(StoredObject { key: ObjectKey(next()?.into()), value: next()?.into() }));
-    (reader.finish().unwrap().state.unwrap(), objects.collect())
-}
-
 fn read_backup(recording: &Recording, name: &str, key: Option<UnlockKey>) -> Backup {
     let mut reader = BackupReader::new(key);
     reader.push(&recording.read(name)).unwrap();
     reader.finish().unwrap()
-}
-
-/// Asserts that the state has exactly the stored objects, each with all of its values.
-fn assert_kept(stored: &[StoredObject], state: &StateCapture) {
-    let tree = |object: &StoredObject| {
-        (UntypedValue::Bytes(object.key.0.to_vec()), UntypedValue::from_message_pack(&object.value))
-    };
-    let stored: BTreeMap<UntypedValue, UntypedValue> = stored.iter().map(tree).collect();
-    let current: BTreeMap<UntypedValue, UntypedValue> = state.objects().map(|object| tree(&object)).collect();
-    assert_eq!(stored.len(), current.len(), "number of objects");
-    let losses = UntypedValue::Map(stored).losses(&UntypedValue::Map(current));
-    assert!(losses.is_empty(), "objects are no longer read whole: {losses:#?}");
 }
 
 /// The manager opens no connections, because the recorded clusters have one manager and use no registry.
@@ -118,11 +73,10 @@ fn stored_checkpoint_loads_without_loss() {
 #[test]
 fn stored_log_is_replayed_to_the_state_that_the_release_reached() {
     for recording in recordings() {
-        let (summary, objects) = backup_objects(&recording);
-        let mut disk = read_disk(&recording);
+        let (summary, objects) = backup_objects(&recording, "plain.backup");
+        let disk = read_disk(&recording);
         assert!(disk.checkpoint.as_ref().unwrap().index + 30 < summary.index, "too few entries to replay");
-        disk.entries.retain(|entry| entry.index <= summary.index);
-        let replayed = SalvagedState::from_disk(&disk).unwrap();
+        let replayed = replay(&disk, summary.index);
         assert_eq!(replayed.cluster().format, recording.format);
         assert_kept(&objects, &replayed.capture());
     }
@@ -131,29 +85,11 @@ fn stored_log_is_replayed_to_the_state_that_the_release_reached() {
 #[test]
 fn stored_backup_loads_without_loss() {
     for recording in recordings() {
-        let (summary, objects) = backup_objects(&recording);
+        let (summary, objects) = backup_objects(&recording, "plain.backup");
         assert_kept(
             &objects,
             &SalvagedState::from_backup(summary.index, summary.term, &objects).unwrap().capture(),
         );
-    }
-}
-
-#[test]
-fn stored_tasks_survive_the_upgrade() {
-    for recording in recordings() {
-        let disk = read_disk(&recording);
-        let stored = SalvagedState::from_disk(&disk).unwrap();
-        let (mut nodes, tasks) = (stored.nodes().cloned().collect::<Vec<_>>(), stored.tasks());
-        let before: BTreeSet<_> = tasks.filter(|task| task.is_live()).map(|task| task.id).collect();
-        assert!(before.len() > 2, "format {}: too few tasks", recording.format);
-        nodes.sort_by_key(|node| node.raft_id.is_none());
-        let mut world = TestWorld::with_recorded_cluster(disk, &nodes);
-        world.run_for(Duration::from_secs(60));
-        assert_eq!(world.query(GetSecrets).unwrap().format, STATE_FORMAT);
-        let state = world.core(0).applied_state();
-        let after: BTreeSet<_> = state.tasks().filter(|task| task.is_live()).map(|task| task.id).collect();
-        assert_eq!(after, before, "format {}", recording.format);
     }
 }
 

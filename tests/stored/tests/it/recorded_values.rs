@@ -22,6 +22,9 @@ const fn seconds(count: u64) -> Duration {
 }
 
 pub async fn check(engine: &Engine, format: u32) {
+    if format == 0 {
+        return crate::format_0::check(engine).await;
+    }
     check_cluster(engine).await;
     // Objects named "before-…" are in the checkpoint; those named "after-…" are in the log only.
     for (prefix, number) in [("before", 11), ("after", 12)] {
