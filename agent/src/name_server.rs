@@ -9,7 +9,6 @@ mod protocol;
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -61,12 +60,12 @@ struct DesiredDnsState {
 }
 
 impl NameServer {
-    /// `tables_path` is the directory that stores the networks' DNS data. Must be called inside the async runtime.
-    pub fn new(runtime: Arc<Runtime>, tables_path: PathBuf) -> Self {
+    /// Must be called inside the async runtime.
+    pub fn new(runtime: Arc<Runtime>) -> Self {
         let (desired, updates) = watch::channel(DesiredDnsState::default());
         let (confirmations, applied_version) = watch::channel(0);
         let previous_servers = runtime.fd_holders(HeldResource::DnsServer);
-        let supervisor = Supervisor { runtime, tables_path, previous_servers, server: None };
+        let supervisor = Supervisor { runtime, previous_servers, server: None };
         let supervisor =
             tokio::spawn(swarm_vital::task("DNS server supervisor", supervisor.run(updates, confirmations)));
         Self { desired, applied_version, _supervisor: AbortOnDropHandle::new(supervisor) }
@@ -123,7 +122,6 @@ fn has_exited(container: &Container) -> bool {
 
 struct Supervisor {
     runtime: Arc<Runtime>,
-    tables_path: PathBuf,
     /// The servers of earlier agents.
     previous_servers: Vec<FdHolder>,
     /// The running server; `None` while no task needs a server.
@@ -167,9 +165,9 @@ impl Supervisor {
 
     async fn start(&self) -> io::Result<Connection> {
         let (stream, stdin) = UnixStream::pair()?;
-        let (runtime, tables) = (Arc::clone(&self.runtime), self.tables_path.clone());
+        let runtime = Arc::clone(&self.runtime);
         let start = move || {
-            let arguments = [process::SUBCOMMAND.as_ref(), tables.as_os_str()];
+            let arguments = [process::SUBCOMMAND.as_ref()];
             (runtime.add_fd_holder(HeldResource::DnsServer, stdin.as_fd(), &arguments), stdin)
         };
         let (process, stdin) = spawn_blocking(start).await?;

@@ -1,6 +1,6 @@
 //! Decides whether a retry can fix a failed start. An image never changes, but others can write to a mount.
 
-use std::path::{Component, Path, PathBuf};
+use std::path::Path;
 
 use crate::failure::Failure;
 use crate::launch::command::{candidate_paths, search_path};
@@ -17,9 +17,10 @@ impl SharedStartInputs {
     #[must_use]
     pub fn from_spec(spec: &ContainerSpec) -> Self {
         let is_shared = |path: &str| {
-            let path = normalize_path(&spec.cwd, path);
+            let path = path_clean::clean(Path::new("/").join(&spec.cwd).join(path));
             spec.mounts.iter().any(|mount| {
-                has_other_writers(mount) && path.starts_with(normalize_path("/", mount.target()))
+                has_other_writers(mount)
+                    && path.starts_with(path_clean::clean(Path::new("/").join(mount.target())))
             })
         };
         let command = spec.args.first().map_or("", String::as_str);
@@ -55,18 +56,6 @@ fn has_other_writers(mount: &Mount) -> bool {
         Mount::Nfs { .. } => true,
         Mount::Tmpfs { .. } | Mount::Layers { .. } => false,
     }
-}
-
-fn normalize_path(cwd: &str, path: &str) -> PathBuf {
-    let mut resolved = PathBuf::new();
-    for component in Path::new("/").join(cwd).join(path).components() {
-        if component == Component::ParentDir {
-            resolved.pop();
-        } else {
-            resolved.push(component);
-        }
-    }
-    resolved
 }
 
 #[cfg(test)]

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use swarm_model::legacy_text::exit_reason;
-use swarm_model::legacy_text::probe::ProbeFailure;
+use swarm_model::stored_text::exit_reason;
+use swarm_model::stored_text::probe::ProbeFailure;
 use swarm_model::{Command, ContainerSpec, FailingCheck, HealthState, Timestamp};
 
 /// The number of health check results stored per task, as in Docker.

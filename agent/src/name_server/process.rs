@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +17,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::protocol::{self, Forwarding, Message, TaskConfig};
@@ -28,10 +27,8 @@ use crate::pidfd::wait_for_exit;
 pub const SUBCOMMAND: &str = "dns-server";
 /// How long a replaced server finishes forwarded queries and open TCP connections.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often a DNS server whose agent has exited checks whether a new agent has stored newer DNS data.
-const STALE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Runs `swarmd dns-server TABLE_DIRECTORY`. Stderr is closed once the server is ready.
+/// Runs `swarmd dns-server `. Stderr is closed once the server is ready.
 pub fn main() -> ExitCode {
     // Raise the open file limit, because the server holds several descriptors for each task.
     let maximum = getrlimit(Resource::Nofile).maximum;
@@ -47,7 +44,6 @@ pub fn main() -> ExitCode {
 }
 
 async fn run() -> io::Result<()> {
-    let tables = std::env::args_os().nth(2).map(PathBuf::from).ok_or(io::ErrorKind::InvalidInput)?;
     let stream = std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     stream.set_nonblocking(true)?;
     let mut stream = UnixStream::from_std(stream)?;
@@ -60,7 +56,8 @@ async fn run() -> io::Result<()> {
         let _ = server.receive(&mut stream).await;
         let _ = stream.shutdown().await;
         if server.task_count.borrow().is_some() {
-            wait_until_modified(&tables).await;
+            // The next agent sends SIGTERM once its own server has all tasks.
+            std::future::pending::<()>().await;
         }
     };
     let mut tasks = server.task_count.subscribe();
@@ -80,16 +77,6 @@ pub(super) async fn serve_in_daemon(mut stream: UnixStream) {
     let server = Server::default();
     let _ = server.receive(&mut stream).await;
     server.closing.cancel();
-}
-
-/// Returns when another agent has stored newer DNS data. An older agent version answers DNS queries itself and sends
-/// this process no SIGTERM, so this process must exit by itself to stop serving outdated data.
-async fn wait_until_modified(tables: &Path) {
-    let modified = || tables.metadata().and_then(|metadata| metadata.modified()).ok();
-    let last = modified();
-    while modified() == last {
-        sleep(STALE_CHECK_INTERVAL).await;
-    }
 }
 
 #[derive(Default)]

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use swarm_backup::{Backup, BackupOperation, Credentials, Destination, Job, PutResult, Retention, Worker};
-use swarm_model::legacy_text::probe::ProbeFailure;
+use swarm_model::stored_text::probe::ProbeFailure;
 use swarm_model::{BackupCommand, BackupLocation, TaskId, TrashCause};
 use swarm_proto::task_stream::{CHUNK_BYTES, ChunkWriter, QUEUE_CAPACITY};
 use swarm_proto::v1 as wire;

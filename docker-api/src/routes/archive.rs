@@ -1,7 +1,7 @@
 //! `docker cp`, `export` and `diff`: the files of a container, whether or not it runs.
 
 use std::io::Write;
-use std::path::{Component, Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use axum::http::StatusCode;
@@ -207,7 +207,7 @@ fn stat_first_entry(path: &Path, archive: &[u8]) -> Option<PathStat> {
         tar::EntryType::Symlink => MODE_SYMLINK,
         _ => 0,
     };
-    let link = entry.link_name().ok()?.map(|target| normalize(&path.with_file_name(&*target)));
+    let link = entry.link_name().ok()?.map(|target| path_clean::clean(path.with_file_name(&*target)));
     Some(PathStat {
         name: swarm_archive::entry_name(path),
         size: entry.size(),
@@ -215,18 +215,6 @@ fn stat_first_entry(path: &Path, archive: &[u8]) -> Option<PathStat> {
         mtime: format_time(entry.header().mtime().ok()?.saturating_mul(1_000_000)),
         link_target: link.unwrap_or_default().to_string_lossy().into_owned(),
     })
-}
-
-fn normalize(path: &Path) -> PathBuf {
-    let mut normal = PathBuf::new();
-    for component in path.components() {
-        if component == Component::ParentDir {
-            normal.pop();
-        } else {
-            normal.push(component);
-        }
-    }
-    normal
 }
 
 /// Extracts the request's archive. The archive's owners are kept with and without `copyUIDGID`. A file never replaces a

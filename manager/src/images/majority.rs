@@ -72,7 +72,7 @@ impl Images {
         copied.unwrap_or_else(|_| Err(format!("timed out after {} s", limit.as_secs())))
     }
 
-    /// Makes a manager fetch each blob by requesting an empty byte range of it, which older releases also support.
+    /// Makes a manager fetch each blob by requesting an empty byte range of it.
     async fn request_copies(
         &self,
         node: NodeId,

@@ -199,7 +199,6 @@ pub const PERMISSIONS: &[Permission] = &[
     ("Volumes/AcceptMixedData", Deployers, Write, Limited),
     ("Volumes/Create", Deployers, Write, Limited),
     ("Volumes/EndRestore", Deployers, Write, Limited),
-    ("Volumes/FinishRestore", Deployers, Write, Limited),
     ("Volumes/Get", Readers, Read, Limited),
     ("Volumes/GetRestore", Deployers, Read, Limited),
     ("Volumes/Hold", Deployers, Write, Limited),

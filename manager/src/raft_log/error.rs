@@ -22,11 +22,6 @@ pub enum LogError {
          Do not delete the file"
     )]
     Damaged { path: PathBuf, offset: u64, reason: String },
-    #[error(
-        "the Raft log {path} was written by an older swarmd version without encryption; start that \
-         version, remove this manager from the cluster, then join again with this version"
-    )]
-    OldFormat { path: PathBuf },
     #[error("cannot save a cluster state change: {bytes} bytes exceeds the limit of {limit} bytes")]
     TooLarge { bytes: u64, limit: u64 },
 }

@@ -25,8 +25,6 @@ pub const SEGMENT_HEADER_BYTES: u64 = 40;
 const FRAME_HEADER_BYTES: usize = 41;
 const RECORD_HEADER_BYTES: usize = 21;
 const SEGMENT_MAGIC: u64 = u64::from_le_bytes(*b"swarmen1");
-/// The magic numbers of earlier log formats, which have no torn-write detection bytes and no encryption.
-const OLD_MAGICS: [u64; 2] = [u64::from_le_bytes(*b"swarmlg1"), u64::from_le_bytes(*b"swarmlg2")];
 const FRAME_MAGIC: u32 = u32::from_le_bytes(*b"swfr");
 /// The unit that a disk writes either completely or from its start up to some byte.
 pub const SECTOR_BYTES: usize = 512;
@@ -84,10 +82,6 @@ impl SegmentHeader {
         let (number, previous_segment_end, size) =
             (u64_at(bytes, 8)?, u64_at(bytes, 16)?, u64_at(bytes, 24)?);
         valid.then_some(Self { number, previous_segment_end, size })
-    }
-
-    pub fn has_old_format(bytes: &[u8]) -> bool {
-        u64_at(bytes, 0).is_some_and(|magic| OLD_MAGICS.contains(&magic))
     }
 }
 

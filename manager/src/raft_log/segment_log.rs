@@ -278,9 +278,6 @@ fn load_segment<D: LogDisk>(
     let bytes = Bytes::from(file.read_all().map_err(|source| io_error(disk, "read", &name, source))?);
     let damaged = |offset, reason: String| LogError::Damaged { path: disk.path(&name), offset, reason };
     let Some(header) = SegmentHeader::decode(&bytes).filter(|header| header.number == number) else {
-        if SegmentHeader::has_old_format(&bytes) {
-            return Err(LogError::OldFormat { path: disk.path(&name) });
-        }
         return Err(damaged(0, "invalid segment header".to_owned()));
     };
     if header.size != bytes.len() as u64 {

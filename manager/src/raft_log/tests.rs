@@ -167,16 +167,6 @@ fn a_lost_sector_of_a_closed_log_is_detected_unless_it_is_the_last_one() {
 }
 
 #[test]
-fn a_log_in_an_earlier_format_is_rejected_with_a_specific_error() {
-    for magic in [b"swarmlg1", b"swarmlg2"] {
-        let disk = disk_with_log();
-        let first = disk.list().expect("listed").remove(0);
-        disk.edit_file(&first, |bytes| bytes[..8].copy_from_slice(magic));
-        assert!(matches!(open(&disk), Err(LogError::OldFormat { .. })));
-    }
-}
-
-#[test]
 fn a_log_is_encrypted_and_rejected_with_a_wrong_key() {
     let disk = FaultyDisk::default();
     let (mut log, _) = open(&disk).expect("opens");

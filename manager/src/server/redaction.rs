@@ -91,7 +91,7 @@ trait Redact {
 
 impl Redact for String {
     fn redact(&mut self) {
-        swarm_model::legacy_text::probe::redact(self);
+        swarm_model::stored_text::probe::redact(self);
     }
 }
 

@@ -9,7 +9,7 @@ use swarm_manager_core::api::{
     StackSpec, StackView, TaskIntent, VerifyStack, VerifyStep,
 };
 use swarm_model::{
-    BackupSchedule, FieldChange, FieldValue, FileKind, RevisionOutcome, Stack, StackRevision, legacy_text,
+    BackupSchedule, FieldChange, FieldValue, FileKind, RevisionOutcome, Stack, StackRevision, stored_text,
 };
 use swarm_proto::convert::WireField;
 use swarm_proto::v1::stack::revision::Outcome;
@@ -246,7 +246,7 @@ fn wire_stack(view: &StackView) -> v1::Stack {
         state: stack.status.state.to_wire(),
         message: stack.status.message.clone(),
         failed_service: Some(
-            legacy_text::failed_service(&stack.status.message).unwrap_or_default().to_owned(),
+            stored_text::failed_service(&stack.status.message).unwrap_or_default().to_owned(),
         ),
         verification: stack.verification.as_ref().map(|it| v1::Verification {
             at: it.at.as_micros(),

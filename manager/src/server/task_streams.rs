@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt};
-use swarm_model::legacy_text::audit::COPY_IN_PREFIX;
+use swarm_model::stored_text::audit::COPY_IN_PREFIX;
 use swarm_model::{Id, Principal, Verb};
 use swarm_pki::{Caller, link};
 use swarm_proto::v1;

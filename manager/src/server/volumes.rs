@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use swarm_manager_core::api::{
-    AcceptMixedData, CreateVolume, EndRestore, FallbackPlan, FinishRestore, GetAnyVolume, GetFile, GetVolume,
-    HoldVolumes, ListUnregisteredVolumes, ListVolumes, MountStorage, MoveVolume, PlanFallbackFiles,
-    PlanRestore, RecordBackup, RemoveCopy, RemoveVolume, ResumeRestore, SetBackups, SetFallbackFiles,
-    SetVolumeHostPath, UpdateHold, UpdateTransientMount, UpdateVolume,
+    AcceptMixedData, CreateVolume, EndRestore, FallbackPlan, GetFile, GetVolume, HoldVolumes,
+    ListUnregisteredVolumes, ListVolumes, MountStorage, MoveVolume, PlanFallbackFiles, PlanRestore,
+    RecordBackup, RemoveCopy, RemoveVolume, ResumeRestore, SetBackups, SetFallbackFiles, SetVolumeHostPath,
+    UpdateHold, UpdateTransientMount, UpdateVolume,
 };
 use swarm_model::{
     BackupSchedule, FileKind, FirstBackup, Principal, Stack, UndoOptions, VolumeScope, VolumeSpec,
@@ -213,14 +213,6 @@ impl Volumes for Operations {
         let (by, request) = split_principal(request)?;
         self.command(by, AcceptMixedData(request.service)).await?;
         Ok(Response::new(v1::HoldResponse {}))
-    }
-
-    async fn finish_restore(&self, request: Request<v1::FinishRestoreRequest>) -> Reply<v1::Volume> {
-        let (by, v1::FinishRestoreRequest { name, node, restored, empty, epoch }) = split_principal(request)?;
-        let (restored_volumes, empty_volumes) = (restored.into_iter().collect(), empty.into_iter().collect());
-        let finish = FinishRestore { volume: name.clone(), node, restored_volumes, empty_volumes, epoch };
-        self.command(by.clone(), finish).await?;
-        Ok(Response::new(views::wire_volume(&self.query(&by, GetAnyVolume(name)).await?)))
     }
 
     async fn list_unregistered(

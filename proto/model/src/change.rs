@@ -6,7 +6,7 @@ use std::fmt::{self, Formatter};
 
 use serde::{Deserialize, Serialize};
 
-use crate::legacy_text::audit::tags_if_same_repo;
+use crate::stored_text::audit::tags_if_same_repo;
 use crate::{ContainerSpec, ObjectKind, format_size};
 
 /// The maximum length of a change's description. Stored values are cut off at about the same size.

@@ -7,7 +7,7 @@ use ipnet::{Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
 
 use crate::change::write_list;
-use crate::legacy_text::has_tolerated_failures;
+use crate::stored_text::has_tolerated_failures;
 use crate::{
     CertificateSource, ClusterEncryption, FieldChange, NodeLossTimeouts, NodeRole, OperatorRole,
     PrivilegeProfile, ServiceMode, StackChange, StackState, UpdateState,
@@ -80,9 +80,6 @@ pub enum ChangeDetail {
 }
 
 impl ChangeDetail {
-    /// The first state format that stores changes as values instead of text.
-    pub const FORMAT: u32 = 14;
-
     /// Returns a service's image before and after the change. The image before a creation is empty.
     pub fn image_change(&self) -> Option<(String, String)> {
         if let Self::ServiceCreated { image, .. } | Self::ServiceCreatedWithSecrets { image, .. } = self {

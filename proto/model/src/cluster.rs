@@ -319,8 +319,6 @@ impl Cluster {
 
     pub const MIN_CERTIFICATE_LIFE: Duration = Duration::from_secs(60 * 60);
     pub const MAX_FORMER_ROOTS: usize = 8;
-    /// The first state format that stores [`Self::former_roots`].
-    pub const FORMER_ROOTS_FORMAT: u32 = 14;
 
     /// Returns the root certificates that nodes must trust, as PEM. The last root issues new certificates.
     pub fn trusted_roots(&self) -> String {

@@ -45,7 +45,7 @@ pub struct ChangeRecord {
     pub verb: String,
     pub id: String,
     pub name: String,
-    /// The change as text, in state formats before [`ChangeDetail::FORMAT`]. Later formats use `detail` instead.
+    /// The change as text, in state formats before 14. Later formats use `detail` instead.
     pub difference: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub detail: Option<ChangeDetail>,

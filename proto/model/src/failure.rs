@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::legacy_text;
+use crate::stored_text;
 
 /// The reason why a task ended without success. An `error` is the agent's own text, and may be empty.
 ///
@@ -54,18 +54,13 @@ impl FailureCause {
     }
 }
 
-/// State formats before 14 store this text, and older managers parse it, so its encodings must not change.
 impl fmt::Display for FailureCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Self::Failed { exit_code: Some(code), oom_killed, error } = self {
             let cause = if error.is_empty() { explain_exit(Some(*code), *oom_killed) } else { error };
-            return f.write_str(&legacy_text::exit_reason(*code, cause));
+            return f.write_str(&stored_text::exit_reason(*code, cause));
         }
-        let mut text = self.summary();
-        if let Self::Rejected { denied_registry: Some(registry), .. } = self {
-            legacy_text::record_denied_registry(&mut text, registry);
-        }
-        f.write_str(&text)
+        f.write_str(&self.summary())
     }
 }
 

@@ -42,7 +42,6 @@ pub struct AddressRelease {
 }
 
 impl AddressRelease {
-    pub const FORMAT: u32 = 16;
     /// A node without [`crate::Node::outdated_since`] knows every release that is this much older than the log's end.
     pub const MAX_UNRECORDED_LAG: Duration = Duration::from_secs(10);
 }

@@ -18,8 +18,6 @@ pub struct Scope {
 }
 
 impl Scope {
-    /// The first state format that stores scopes.
-    pub const FORMAT: u32 = 14;
     const MAX_PATTERNS: usize = 32;
     const MAX_PATTERN_BYTES: usize = 255;
 

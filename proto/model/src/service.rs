@@ -113,7 +113,7 @@ pub struct Service {
     pub revision: u64,
     /// Specs by revision, the current one included: the last [`Service::MAX_REVISIONS`], and any that a task still runs.
     pub revisions: BTreeMap<u64, Arc<ServiceSpec>>,
-    /// `None` before [`ServiceKind::FORMAT`]. It is not a part of the spec, so recording it changes no version.
+    /// `None` before state format 15. It is not a part of the spec, so recording it changes no version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kind: Option<ServiceKind>,
     /// The spec's ports with every published number filled in.

@@ -22,9 +22,6 @@ pub enum ServiceKind {
 }
 
 impl ServiceKind {
-    /// The first state format that records kinds.
-    pub const FORMAT: u32 = 15;
-
     /// Returns the kind that the client stated in the service's labels, if any.
     pub fn stated(labels: &BTreeMap<String, String>) -> Option<Self> {
         labels.docker_container().map(|it| Self::Container { auto_remove: it == DockerContainer::AutoRemove })

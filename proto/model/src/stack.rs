@@ -36,7 +36,7 @@ pub struct StackRevision {
     pub at: Timestamp,
     /// The operator who deployed the revision, or `None` for an automatic rollback.
     pub by: Option<Actor>,
-    /// The changes as text, which state formats before [`ChangeDetail::FORMAT`] store instead of `changes`.
+    /// The changes as text, which state formats before 14 store instead of `changes`.
     pub summary: String,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub changes: Vec<StackChange>,
@@ -131,8 +131,6 @@ impl Stack {
         ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
     /// The number of revisions that `stack rollback` can return to.
     pub const MAX_REVISIONS: usize = 10;
-    /// The first state format that stores the outcomes of revisions, and the deployed versions of secrets and configs.
-    pub const HISTORY_FORMAT: u32 = 14;
 
     /// Returns the current revision, or `None` once the stack is removed.
     pub fn current_revision(&self) -> Option<&Arc<StackRevision>> {

@@ -6,11 +6,6 @@
 
 use crate::{Assignment, BridgeState, Limits, ServiceMode, ServiceSpec, Stack, SystemFields};
 
-/// The first state format with live settings.
-pub const LIVE_SETTINGS_FORMAT: u32 = 14;
-/// The first state format in which the replicas of exact mode have them.
-pub const LIVE_REPLICAS_FORMAT: u32 = 16;
-
 /// Whether a container is on Docker's `bridge` network, which stands for the gateway network. Without a stated value, a
 /// container is on `bridge` only if it has no other network.
 pub fn is_on_bridge(stated: Option<BridgeState>, has_networks: bool) -> bool {

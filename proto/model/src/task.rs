@@ -11,7 +11,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::{
     DesiredState, FailingCheck, FailureCause, HealthState, NamedResources, NetworkId, NodeId, PortSpec,
-    PortStatus, ServiceId, TaskId, TaskState, Timestamp, legacy_text,
+    PortStatus, ServiceId, TaskId, TaskState, Timestamp, stored_text,
 };
 
 /// A task's replicated state: the managers' decisions and the task's outcome.
@@ -117,12 +117,12 @@ impl Outcome {
     pub fn summary(&self) -> String {
         self.cause
             .as_ref()
-            .map_or_else(|| legacy_text::exit_cause(&self.reason).to_owned(), |it| it.summary())
+            .map_or_else(|| stored_text::exit_cause(&self.reason).to_owned(), |it| it.summary())
     }
 
     /// Returns the registry that denied access to the task's image.
     pub fn denied_registry(&self) -> Option<&str> {
-        let Some(cause) = &self.cause else { return legacy_text::denied_registry(&self.reason) };
+        let Some(cause) = &self.cause else { return stored_text::denied_registry(&self.reason) };
         let FailureCause::Rejected { denied_registry, .. } = &**cause else { return None };
         denied_registry.as_deref()
     }

@@ -32,8 +32,6 @@ pub struct TrashTerms {
 }
 
 impl TrashTerms {
-    /// The first state format whose nodes have a trash.
-    pub const FORMAT: u32 = 15;
     pub const DEFAULT_RETENTION: Duration = Duration::from_secs(24 * 3600);
     pub const MAX_RETENTION: Duration = Duration::from_secs(365 * 24 * 3600);
     pub const MAX_ID_BYTES: usize = 32;

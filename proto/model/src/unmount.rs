@@ -22,8 +22,6 @@ pub struct Unmount {
 impl Unmount {
     /// The number of records that one volume keeps.
     pub const MAX_PER_VOLUME: usize = 32;
-    /// The first state format that stores the records.
-    pub const MIN_STATE_FORMAT: u32 = 14;
 }
 
 /// The nodes where a removed service left data in bind mounts.

@@ -15,18 +15,13 @@ enums! {
 }
 
 /// Newer managers may send an unknown lifecycle.
-pub(super) fn read(number: i32, is_stopped: bool, is_asleep: bool) -> Lifecycle {
-    match Lifecycle::from_wire(number, "lifecycle") {
-        Ok(lifecycle) => lifecycle,
-        Err(_) if is_stopped => Lifecycle::Stopped,
-        Err(_) if is_asleep => Lifecycle::Asleep,
-        Err(_) => Lifecycle::Running,
-    }
+pub(super) fn read(number: i32) -> Lifecycle {
+    Lifecycle::from_wire(number, "lifecycle").unwrap_or(Lifecycle::Running)
 }
 
 impl wire::Service {
     pub fn current_lifecycle(&self) -> Lifecycle {
-        read(self.lifecycle, self.spec.as_ref().is_some_and(|spec| spec.stopped), self.asleep)
+        read(self.lifecycle)
     }
 
     pub fn is_stopped(&self) -> bool {
@@ -41,7 +36,7 @@ impl wire::Service {
 
 impl wire::ServiceSummary {
     pub fn current_lifecycle(&self) -> Lifecycle {
-        read(self.lifecycle, false, self.asleep)
+        read(self.lifecycle)
     }
 
     pub fn is_asleep(&self) -> bool {

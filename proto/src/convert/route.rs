@@ -129,7 +129,7 @@ impl Entry<ServiceId, Option<Arc<model::RoutedService>>> for wire::RoutedService
             auth_backends: read(self.auth_backends)?,
             name: self.service_name,
             can_sleep: self.can_sleep,
-            lifecycle: super::lifecycle::read(self.lifecycle, false, false),
+            lifecycle: super::lifecycle::read(self.lifecycle),
             is_unlogged: self.is_unlogged,
             held_until: read(self.held_until)?,
         };

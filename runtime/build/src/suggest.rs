@@ -4,25 +4,11 @@
 pub(crate) fn did_you_mean<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> String {
     let lower = word.to_lowercase();
     let near = known.into_iter().filter(|known| known.len().abs_diff(word.len()) < 3 && known.len() < 100);
-    let near = near.map(|known| (edit_distance(&lower, &known.to_lowercase()), known)).min();
+    let near = near.map(|known| (strsim::levenshtein(&lower, &known.to_lowercase()), known)).min();
     match near {
         Some((1 | 2, known)) => format!(" (did you mean {known}?)"),
         _ => String::new(),
     }
-}
-
-fn edit_distance(one: &str, other: &str) -> usize {
-    let other: Vec<char> = other.chars().collect();
-    let mut row: Vec<usize> = (0..=other.len()).collect();
-    for (i, a) in one.chars().enumerate() {
-        let mut diagonal = std::mem::replace(&mut row[0], i + 1);
-        for (j, b) in other.iter().enumerate() {
-            let replaced = diagonal + usize::from(a != *b);
-            diagonal = row[j + 1];
-            row[j + 1] = replaced.min(diagonal + 1).min(row[j] + 1);
-        }
-    }
-    row[other.len()]
 }
 
 #[cfg(test)]

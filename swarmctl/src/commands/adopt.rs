@@ -23,7 +23,7 @@ use crate::deploy::images::BuildPurpose;
 use crate::deploy::prepare::prepare;
 use crate::deploy::project_paths::fallback::{self, DirectPath};
 use crate::deploy::{apply, project};
-use crate::display::prompt::{self, Echo};
+use crate::display::prompt::{self};
 use crate::failure::{Failure, FailureCode, Result};
 use inventory::{Inventory, text};
 
@@ -73,7 +73,7 @@ async fn adopt(client: &Client, name: &str, args: AdoptArgs) -> Result<()> {
     if args.dry_run {
         return Ok(());
     }
-    confirm(args.yes).await?;
+    prompt::confirm(args.yes || !std::io::stdin().is_terminal()).await?;
     bring::bring_objects(client, &plan, &mut source).await?;
     let deploy = DeployArgs { stack_args: std::mem::take(&mut source.stack_args), ..DeployArgs::default() };
     if source.cluster.has_stack {
@@ -151,7 +151,7 @@ async fn undo(client: &Client, name: &str, args: &AdoptArgs) -> Result<()> {
     if before.plan.running.is_empty() {
         eprintln!("warning: {name} was stopped in Docker, so it is down until you start it there");
     }
-    confirm(args.yes).await?;
+    prompt::confirm(args.yes || !std::io::stdin().is_terminal()).await?;
     client
         .adoptions()
         .undo(v1::UndoAdoptionRequest {
@@ -230,16 +230,6 @@ async fn check_swarm_images(client: &Client, name: &str) -> Result<()> {
         Some(image) => Err(Failure::failed(format!("Docker's image {image} was removed"))
             .hint("build or pull it in Docker, or add --force")),
         None => Ok(()),
-    }
-}
-
-async fn confirm(is_confirmed: bool) -> Result<()> {
-    if is_confirmed || !std::io::stdin().is_terminal() {
-        return Ok(());
-    }
-    match prompt::read_line("Continue? [y/N] ", Echo::On).await?.trim() {
-        "y" | "Y" | "yes" => Ok(()),
-        _ => Err(Failure::failed("cancelled; nothing was changed")),
     }
 }
 

@@ -8,6 +8,7 @@ use super::volume::backup::{parse_location, print_backups, schedule_problem};
 use crate::cli::{BackupPlaceArgs, ClusterBackupArgs};
 use crate::connection::client::Client;
 use crate::display::output::{format_duration, format_size};
+use crate::display::prompt::confirm;
 use crate::failure::{Failure, Result};
 
 pub async fn run(client: &Client, args: ClusterBackupArgs) -> Result<()> {
@@ -132,7 +133,7 @@ pub async fn confirm_rebuild(client: &Client, yes: bool) -> Result<()> {
             volume.name
         );
     }
-    recovery::confirm(yes)?;
+    confirm(yes).await?;
     let step = v1::continue_rebuild_request::Step::Confirm.into();
     client.clusters().continue_rebuild(v1::ContinueRebuildRequest { step }).await?;
     println!("The rebuild is confirmed.");

@@ -78,7 +78,7 @@ pub fn explain_lost_link(failure: Failure) -> Failure {
         return failure;
     }
     Failure::new(FailureCode::Unreachable, "lost the connection to the cluster; the command still runs, unless it needs more input")
-.cause("no manager could be reached for over a minute, so the rest of the output and the exit code are unknown. A node before 0.4.0 sends the command SIGHUP")
+.cause("no manager could be reached for over a minute, so the rest of the output and the exit code are unknown")
 .hint("check the command's result before you repeat it: swarmctl top TASK")
 }
 

@@ -10,11 +10,11 @@ use swarm_docker::inspect;
 use swarm_proto::v1;
 use tonic::Code;
 
-use super::recovery::confirm;
 use super::{for_each_name, print_objects};
 use crate::cli::{CreateNetworkArgs, ListArgs, NetworkCommand, NetworkOption, PruneArgs};
 use crate::connection::client::Client;
 use crate::display::output::{ANY_VALUE, Row, filter, print, rfc3339, short_id, time_ago};
+use crate::display::prompt::confirm;
 use crate::failure::{Failure, Result};
 pub use connections::connections;
 
@@ -186,6 +186,6 @@ async fn prune(client: &Client, args: &PruneArgs) -> Result<()> {
     }
     println!("No service uses these networks. They will be removed:");
     names.iter().for_each(|name| println!("  {name}"));
-    confirm(args.force)?;
+    confirm(args.force).await?;
     for_each_name(&names, async |name| remove(client, name, true).await).await
 }

@@ -6,11 +6,12 @@ use std::io::IsTerminal;
 use swarm_proto::v1;
 
 use super::doctor::hostname;
+use super::node;
 use super::volume::drain;
-use super::{node, recovery};
 use crate::cli::flags::Mode;
 use crate::cli::{Availability, DrainArgs, NodeChange};
 use crate::connection::client::Client;
+use crate::display::prompt::confirm;
 use crate::failure::Result;
 
 const MAX_LISTED_NAMES: usize = 10;
@@ -27,7 +28,7 @@ pub async fn run(client: &Client, args: DrainArgs) -> Result<()> {
     if !move_data {
         let stops_tasks = print_warning(client, &found).await?;
         if stops_tasks && !dry_run && std::io::stdin().is_terminal() {
-            recovery::confirm(yes)?;
+            confirm(yes).await?;
         } else if !stops_tasks && dry_run {
             eprintln!("No task with data on {} stops.", hostname(&found));
         }

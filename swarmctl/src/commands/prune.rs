@@ -8,11 +8,11 @@ use std::io::IsTerminal;
 use swarm_docker::to_docker::familiar_name;
 use swarm_proto::v1;
 
-use super::recovery::confirm;
 use super::time_flag;
 use crate::cli::{BuilderCommand, SystemPruneArgs};
 use crate::connection::client::Client;
 use crate::display::output::format_size;
+use crate::display::prompt::confirm;
 use crate::failure::{Failure, Result};
 
 pub async fn images(client: &Client, filter: &[(String, String)], force: bool) -> Result<()> {
@@ -31,7 +31,7 @@ pub async fn images(client: &Client, filter: &[(String, String)], force: bool) -
     if !force {
         println!("This will delete the unused cached images on all nodes.");
     }
-    confirm(force)?;
+    confirm(force).await?;
     let freed = store::prune(client, &unused).await?;
     let kept_images = store::images_kept_on_nodes(client).await?;
     finish(
@@ -46,7 +46,7 @@ pub async fn builder(client: &Client, command: BuilderCommand) -> Result<()> {
     if !force {
         println!("This will delete the unused build cache on all nodes.");
     }
-    confirm(force)?;
+    confirm(force).await?;
     let request =
         v1::PruneNode { build_cache: true, kept_cache_bytes: keep_storage.unwrap_or(0), ..cutoff.request() };
     finish(0, nodes::prune(client, request).await?)
@@ -68,7 +68,7 @@ pub async fn system(client: &Client, args: &SystemPruneArgs) -> Result<()> {
         println!("Named volumes are kept, and anonymous volumes are deleted with their tasks.");
         println!("  next: to delete unused named volumes and their data, run swarmctl volume prune --all");
     }
-    confirm(args.force)?;
+    confirm(args.force).await?;
     let freed = store::prune(client, &unused).await?;
     let kept_images = store::images_kept_on_nodes(client).await?;
     let request = v1::PruneNode { images: true, kept_images, build_cache: true, ..cutoff.request() };

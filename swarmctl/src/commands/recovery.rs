@@ -5,7 +5,7 @@ mod location;
 pub mod source;
 
 use std::fs::{File, OpenOptions};
-use std::io::{BufRead, IsTerminal, Read, Write};
+use std::io::{IsTerminal, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
@@ -21,6 +21,7 @@ use crate::cli::ClusterRestoreArgs;
 use crate::connection::client::Client;
 use crate::display::atomic_file::AtomicFile;
 use crate::display::output::{format_size, rfc3339};
+use crate::display::prompt::confirm;
 use crate::failure::{Failure, Result};
 
 const MAX_SHOWN_MANAGERS: usize = 15;
@@ -183,7 +184,7 @@ pub async fn restore(client: &Client, args: ClusterRestoreArgs) -> Result<()> {
              reconnects."
         );
     }
-    confirm(yes)?;
+    confirm(yes).await?;
     let response = backup.restore(client.local("cluster restore")?, begin).await?;
     let node = response.status.unwrap_or_default().node_id;
     println!("Restored: this node ({node}) is the only manager, at {}.", response.address);
@@ -248,30 +249,10 @@ pub async fn recover(client: &Client, yes: bool) -> Result<()> {
          rejoins or a backup is restored.\nMake sure that none of the dropped managers is running. \
          If only their addresses have changed, use `swarmctl cluster reconnect` instead."
     );
-    confirm(yes)?;
+    confirm(yes).await?;
     client.local("cluster recover")?.recover(v1::RecoverRequest { confirmed: true }).await?;
     println!(
         "This node is the only manager now. Next: swarmctl node ls; swarmctl cluster join-token manager"
     );
     Ok(())
-}
-
-pub fn confirm(yes: bool) -> Result<()> {
-    if yes {
-        return Ok(());
-    }
-    if !std::io::stdin().is_terminal() {
-        return Err(Failure::usage(
-            "confirmation is required, but stdin is not a terminal; nothing was changed",
-        )
-        .hint("repeat the command with --yes"));
-    }
-    print!("Continue? [y/N] ");
-    std::io::stdout().flush()?;
-    let mut line = String::new();
-    std::io::stdin().lock().take(16).read_line(&mut line)?;
-    match line.trim() {
-        "y" | "Y" | "yes" => Ok(()),
-        _ => Err(Failure::failed("cancelled; nothing was changed")),
-    }
 }

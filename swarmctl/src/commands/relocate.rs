@@ -6,11 +6,11 @@ use swarm_model::ServiceSpec;
 use swarm_proto::v1;
 
 use super::node_drain::format_names;
-use super::recovery::confirm;
 use super::volume::restore_lost::is_lost;
 use super::volume::warm_copies;
 use crate::cli::{RelocateArgs, WaitArgs};
 use crate::connection::client::Client;
+use crate::display::prompt::confirm;
 use crate::failure::{Failure, Result};
 use crate::progress::{self, Goal};
 
@@ -168,7 +168,7 @@ pub async fn relocate(client: &Client, args: &RelocateArgs, wait: &WaitArgs) -> 
         }
     }
     warn_about_backups(name, &volumes);
-    confirm(args.yes)?;
+    confirm(args.yes).await?;
     let slots = selected.iter().map(|owner| owner.slot).collect();
     let request = v1::RelocateServiceRequest { service_id: service.id.clone(), slots };
     let response = client.services().relocate(request).await?.into_inner();

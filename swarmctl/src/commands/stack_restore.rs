@@ -9,7 +9,6 @@ use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 use swarm_proto::v1::start_restore_request::Target;
 
-use super::recovery::confirm;
 use super::restore::plan::{self, Source, Step, at_flag};
 use super::restore::run::{Restore, report_restored};
 use super::time_flag;
@@ -19,6 +18,7 @@ use crate::cli::StackRestoreArgs;
 use crate::connection::client::Client;
 use crate::connection::task_stream::copy;
 use crate::connection::task_stream::undo::CONTINUED_ID;
+use crate::display::prompt::confirm;
 use crate::failure::{Failure, FailureCode, Result};
 use volumes::{Inventory, VolumePair};
 
@@ -53,7 +53,7 @@ pub async fn run(client: &Client, args: &StackRestoreArgs) -> Result<()> {
     if args.dry_run {
         return Ok(());
     }
-    confirm(args.yes)?;
+    confirm(args.yes).await?;
     // An earlier restore may have advanced while the backups were read.
     continue_unfinished_restore(&client.list_volumes().await?, &steps);
     // Without --at, a second attempt could select a backup of the half-restored data.

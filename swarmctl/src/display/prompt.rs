@@ -42,3 +42,18 @@ pub async fn read_line(prompt: &str, echo: Echo) -> Result<String> {
         line => Ok(line?),
     }
 }
+
+/// Asks whether to continue.
+pub async fn is_confirmed() -> Result<bool> {
+    Ok(matches!(read_line("Continue? [y/N] ", Echo::On).await?.trim(), "y" | "Y" | "yes"))
+}
+
+/// Fails unless `yes` is set, or the operator confirms at a terminal.
+pub async fn confirm(yes: bool) -> Result<()> {
+    if !yes && !std::io::stdin().is_terminal() {
+        let failure =
+            Failure::usage("confirmation is required, but stdin is not a terminal; nothing was changed");
+        return Err(failure.hint("repeat the command with --yes"));
+    }
+    if yes || is_confirmed().await? { Ok(()) } else { Err(Failure::failed("cancelled; nothing was changed")) }
+}

@@ -8,8 +8,8 @@ const CYCLIC_CRATES: &[&str] = &["proto/model", "pki", "runtime/build", "swarmct
 
 /// Large modules whose submodules must not form a cycle either, each with its crate.
 const NESTED_MODULES: &[(&str, &str)] = &[
-    ("manager/core", "orchestrator"),
-    ("manager/core", "store"),
+    ("manager/core/decisions", "orchestrator"),
+    ("manager/core/state", "store"),
     ("agent/network", "node"),
     ("agent/network", "overlay"),
 ];

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_model::legacy_text::probe::ProbeFailure;
+use swarm_model::stored_text::probe::ProbeFailure;
 use swarm_model::{Hook, TaskId, Timestamp};
 
 use super::AgentCore;

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use swarm_model::legacy_text::probe::ProbeFailure;
+use swarm_model::stored_text::probe::ProbeFailure;
 use swarm_model::{
     AgentMessage, CopyProgress, MoveKey, MoveOrder, MoveState, NodeId, Refresh, SendStage, TaskId, Timestamp,
     TrashMetadata, VolumeOrders,

@@ -31,8 +31,7 @@ pub struct ProxyProcess {
     process: process::Child,
     pub channel: UnixStream,
     pub started_at: Instant,
-    /// `None` until the first echo. A proxy of 0.3.0 sends none.
-    missed_pings: Option<u32>,
+    missed_pings: u32,
 }
 
 impl ProxyProcess {
@@ -50,7 +49,7 @@ impl ProxyProcess {
             .stderr(Stdio::null())
             .spawn()
             .context("cannot run the HTTP proxy")?;
-        let mut child = Self { process, channel, started_at: Instant::now(), missed_pings: None };
+        let mut child = Self { process, channel, started_at: Instant::now(), missed_pings: 0 };
         let mut reply = [0; MAX_ERROR_BYTES];
         let length = child.channel.read(&mut reply).context("the HTTP proxy did not become ready")?;
         match &reply[..length] {
@@ -67,14 +66,13 @@ impl ProxyProcess {
     pub fn ping(&mut self) -> u32 {
         // A full buffer must not block the supervisor.
         let _ = send(&self.channel, &[PING_MESSAGE], SendFlags::DONTWAIT | SendFlags::NOSIGNAL);
-        let missed = self.missed_pings;
-        self.missed_pings = missed.map(|it| it + 1);
-        missed.unwrap_or(0)
+        self.missed_pings += 1;
+        self.missed_pings - 1
     }
 
     /// Reads from a channel that is readable.
     pub fn has_exited(&mut self) -> bool {
-        self.missed_pings = Some(0);
+        self.missed_pings = 0;
         !self.channel.read(&mut [0; MAX_ERROR_BYTES]).is_ok_and(|length| length > 0)
     }
 

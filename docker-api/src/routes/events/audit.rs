@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_model::Verb;
-use swarm_model::legacy_text::audit;
+use swarm_model::stored_text::audit;
 use swarm_proto::v1;
 use swarm_proto::v1::ObjectKind;
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use swarm_model::units::{Precision, duration_in_words};
 use swarm_model::{
     DesiredState, NodeState, Outcome, RestartCondition, RestoredPreview, Service, Stack, StackState,
-    StackStatus, Task, TaskState, Timestamp, UpdateState, UpdateStatus, legacy_text,
+    StackStatus, Task, TaskState, Timestamp, UpdateState, UpdateStatus, stored_text,
 };
 
 use super::second_try;
@@ -165,7 +165,7 @@ impl DeploymentCheck<'_> {
             (StackState::Deploying, DeployProgress::Failed(failure_reason)) => {
                 if self.stays_after_failed_requests(stack, store) {
                     // The advice to roll back one service would leave the stack failed.
-                    return end(StackState::Failed, legacy_text::pause_cause(&failure_reason).to_owned());
+                    return end(StackState::Failed, stored_text::pause_cause(&failure_reason).to_owned());
                 }
                 if *keep_failed || !has_rollback_target(stack) || self.has_slow_start(stack, store) {
                     return end(StackState::Failed, failure_reason);
@@ -226,7 +226,7 @@ impl DeploymentCheck<'_> {
                 DeployProgress::Done => {}
                 DeployProgress::InProgress => progress = DeployProgress::InProgress,
                 DeployProgress::Failed(reason) => {
-                    return DeployProgress::Failed(legacy_text::stack_failure_message(
+                    return DeployProgress::Failed(stored_text::stack_failure_message(
                         &service.spec.name,
                         &reason,
                     ));

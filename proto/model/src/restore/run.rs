@@ -93,8 +93,6 @@ pub enum RestoreFailureKind {
 }
 
 impl RestoreRun {
-    pub const FORMAT: u32 = 16;
-
     pub fn is_active(&self) -> bool {
         matches!(self.state, RestoreState::Running | RestoreState::AwaitsKey)
     }

@@ -7,7 +7,7 @@ use swarm_proto::v1;
 use crate::cli::{ComposeRmArgs, ProjectArgs, ServiceCommand, VolumeCommand, WaitArgs};
 use crate::commands::{service, volume};
 use crate::connection::client::Client;
-use crate::display::prompt::{self, Echo};
+use crate::display::prompt::{self};
 use crate::failure::{Failure, Result};
 use crate::services::control;
 
@@ -74,5 +74,5 @@ async fn confirm(services: &[String], volumes: &[String], force: bool) -> Result
     if !volumes.is_empty() {
         eprintln!("going to delete the data in {}", volumes.join(", "));
     }
-    Ok(force || matches!(prompt::read_line("Continue? [y/N] ", Echo::On).await?.trim(), "y" | "Y" | "yes"))
+    Ok(force || prompt::is_confirmed().await?)
 }

@@ -16,11 +16,11 @@ use crate::cli::MaintainArgs;
 use crate::commands::capacity::node_loss_warnings;
 use crate::commands::doctor::hostname;
 use crate::commands::node_drain::format_names;
-use crate::commands::recovery::confirm;
 use crate::connection::client::Client;
 use crate::connection::context::Target;
 use crate::connection::ssh::Destination;
 use crate::connection::ssh::tunnel::Tunnel;
+use crate::display::prompt::confirm;
 use crate::failure::{Failure, FailureCode, Result};
 use plan::{Baseline, Snapshot};
 use turn::Turn;
@@ -55,7 +55,7 @@ pub async fn maintain(context: Result<Target>, args: MaintainArgs) -> Result<()>
     if args.dry_run {
         return Ok(());
     }
-    confirm(args.yes)?;
+    confirm(args.yes).await?;
     let (baseline, total, mut done) = (snapshot.baseline(), members.len(), args.skip.clone());
     while !members.is_empty() {
         let stopped = format!("maintenance stopped after {} of {total} nodes", total - members.len());

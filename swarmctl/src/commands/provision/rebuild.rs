@@ -17,12 +17,12 @@ use super::host::{DaemonConnection, Host};
 use super::join::{check_arguments, prepare_hosts, request_join, running_daemons};
 use crate::cli::{RebuildArgs, Role};
 use crate::commands::overview::backups::writable_binds;
-use crate::commands::recovery::confirm;
 use crate::commands::recovery::source::ClusterBackup;
 use crate::commands::volume::backup::all_volumes;
 use crate::commands::volume::restore_lost::is_lost;
 use crate::connection::client::Client;
 use crate::connection::context::{ContextEntry, ContextStore, check_name};
+use crate::display::prompt::confirm;
 use crate::failure::{Failure, Result};
 
 pub async fn rebuild(args: &RebuildArgs) -> Result<()> {
@@ -47,7 +47,7 @@ pub async fn rebuild(args: &RebuildArgs) -> Result<()> {
     if args.dry_run {
         return Ok(());
     }
-    confirm(args.yes)?;
+    confirm(args.yes).await?;
     let daemons = prepare_hosts(&hosts, running, &state.cluster_id, packages).await?;
     restore_state(&hosts, &daemons, &backup, args).await?;
     hosts

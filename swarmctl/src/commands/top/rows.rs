@@ -167,29 +167,9 @@ fn to_ascii(text: &str) -> String {
 
 /// Wraps text at spaces. A word that is longer than a line is split anywhere.
 pub fn wrap_text(text: &str, max_width: usize) -> Vec<String> {
-    let max_width = max_width.max(8);
-    let mut lines = vec![String::new()];
-    for word in sanitize(text).split(' ') {
-        let line = lines.last_mut().expect("there is always one");
-        if line.is_empty() || width(line) + 1 + width(word) <= max_width {
-            line.push_str(if line.is_empty() { "" } else { " " });
-            line.push_str(word);
-        } else {
-            lines.push(word.to_owned());
-        }
-        while width(lines.last().expect("there is always one")) > max_width {
-            let rest = split_at_width(lines.last_mut().expect("there is always one"), max_width);
-            lines.push(rest);
-        }
-    }
-    lines
-}
-
-/// Truncates `line` to `max_width` columns and returns the remainder.
-fn split_at_width(line: &mut String, max_width: usize) -> String {
-    let fits = |end: &usize| width(&line[..*end]) <= max_width;
-    let end = line.char_indices().skip(1).map(|(at, _)| at).take_while(fits).last();
-    line.split_off(end.unwrap_or(line.len()))
+    let options =
+        textwrap::Options::new(max_width.max(8)).word_splitter(textwrap::WordSplitter::NoHyphenation);
+    textwrap::wrap(&sanitize(text), options).into_iter().map(String::from).collect()
 }
 
 /// A group of rows that scrolls independently if the rows exceed its height.

@@ -19,7 +19,8 @@ pub async fn run(client: &Client, name: &str, path: Option<PathBuf>) -> Result<(
         return Err(Failure::failed(format!("volume {name} is already backed by {}", directory.path)));
     }
     let path = std::path::absolute(path.map_or_else(|| project_path(&volume), Ok)?)?;
-    let path = normalize(&path).to_string_lossy().into_owned();
+    // As in Compose, `..` does not follow symbolic links.
+    let path = path_clean::clean(&path).to_string_lossy().into_owned();
     let nodes = client.list_nodes().await?;
     let mut nodes: Vec<&v1::Node> = nodes.iter().collect();
     nodes.sort_by_key(|node| node.id != volume.owner_id);
@@ -73,17 +74,4 @@ fn project_path(volume: &v1::Volume) -> Result<PathBuf> {
     let (_, directory) =
         project.ok_or_else(|| path_required("its Compose project was not found in this directory"))?;
     Ok(Path::new(&directory).join(path))
-}
-
-/// Resolves `..` as Compose does, without following symbolic links.
-fn normalize(path: &Path) -> PathBuf {
-    let mut normal = PathBuf::new();
-    for part in path.components() {
-        if part == std::path::Component::ParentDir {
-            normal.pop();
-        } else {
-            normal.push(part);
-        }
-    }
-    normal
 }

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use swarm_proto::v1;
 
-use super::super::recovery::confirm;
 use super::trash::Removal;
 use super::{get_any_volume, hostname, node_summary, total_size, volume_row};
 use crate::cli::PruneArgs;
 use crate::connection::client::Client;
 use crate::connection::task_stream::undo::undo_options;
 use crate::display::output::{ANY_VALUE, filter, format_size};
+use crate::display::prompt::confirm;
 use crate::failure::{Failure, Result};
 
 pub async fn remove(client: &Client, volume: &v1::Volume, purge: bool) -> Result<()> {
@@ -41,7 +41,7 @@ pub async fn remove_copy(client: &Client, name: &str, node: &str, force: bool, p
                 copy.bytes.map_or_else(|| "size unknown".to_owned(), format_size)
             );
         }
-        confirm(false)?;
+        confirm(false).await?;
     }
     let request =
         v1::RemoveCopyRequest { name: name.to_owned(), node: node.to_owned(), undo: undo_options(purge) };
@@ -82,7 +82,7 @@ pub async fn prune(client: &Client, args: &PruneArgs) -> Result<()> {
         println!("  next: to delete these volumes and their data, run swarmctl volume prune --all");
         return Ok(());
     }
-    confirm(args.force)?;
+    confirm(args.force).await?;
     for volume in volumes.values() {
         remove(client, volume, true).await?;
     }

@@ -9,11 +9,11 @@ use swarm_proto::v1::start_restore_request::Target;
 
 use super::restore::RestoreOptions;
 use super::{get_any_volume, list_all};
-use crate::commands::recovery::confirm;
 use crate::commands::restore::plan::{self, Source};
 use crate::commands::restore::run::{CONTINUES_WARNING, Restore, report_restored};
 use crate::connection::client::Client;
 use crate::display::interrupt;
+use crate::display::prompt::confirm;
 use crate::failure::{Failure, FailureCode, Result};
 
 /// Whether the node that holds the volume is down or removed.
@@ -133,7 +133,7 @@ pub(super) async fn run(
     eprintln!("These volumes will be restored on {hostname}, without the writes after their backups:");
     steps.iter().for_each(|step| eprintln!("{}", step.describe()));
     empty.iter().for_each(|name| eprintln!("  {name}  starts EMPTY"));
-    confirm_losses(&name, &plan, options.yes || options.dry_run)?;
+    confirm_losses(&name, &plan, options.yes || options.dry_run).await?;
     if options.dry_run {
         return plan::rehearse(client, &steps, &options.identity, options.purge).await;
     }
@@ -224,7 +224,7 @@ async fn check_no_old_copy(client: &Client, plan: &v1::RestorePlan) -> Result<()
     Ok(())
 }
 
-fn confirm_losses(name: &str, plan: &v1::RestorePlan, yes: bool) -> Result<()> {
+async fn confirm_losses(name: &str, plan: &v1::RestorePlan, yes: bool) -> Result<()> {
     let lost = &plan.lost_hostname;
     if !lost.is_empty() {
         println!(
@@ -237,5 +237,5 @@ fn confirm_losses(name: &str, plan: &v1::RestorePlan, yes: bool) -> Result<()> {
     for data in &plan.left_behind {
         println!("{data} is not restored: the service starts WITHOUT that data.");
     }
-    confirm(yes || (lost.is_empty() && plan.left_behind.is_empty()))
+    confirm(yes || (lost.is_empty() && plan.left_behind.is_empty())).await
 }

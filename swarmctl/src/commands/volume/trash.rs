@@ -6,12 +6,12 @@ use futures_util::future::join_all;
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 
-use super::super::recovery::confirm;
 use crate::cli::{TrashArgs, TrashSelection};
 use crate::connection::client::Client;
 use crate::connection::task_stream::copy;
 use crate::connection::task_stream::undo::{undo_advice, undo_id};
 use crate::display::output::{Row, format_duration, format_size, print, rfc3339, time_ago};
+use crate::display::prompt::confirm;
 use crate::failure::{Failure, Result};
 
 /// How long to wait for nodes to remove data. Until then, the names of the volumes cannot be used again.
@@ -89,7 +89,7 @@ pub async fn run(client: &Client, args: &TrashArgs) -> Result<()> {
     print(&found.iter().map(row).collect::<Vec<_>>(), &args.format.format, &headers)?;
     if args.purge && !found.is_empty() {
         eprintln!("This data will be purged, and cannot be recovered afterwards.");
-        confirm(args.force)?;
+        confirm(args.force).await?;
         for Trashed { node_id, hostname, entry, .. } in found {
             ask_node(
                 client,

@@ -90,9 +90,7 @@ fn program_each_network(data_path: &DataPath, tables: Networks) -> Result<usize,
 }
 
 fn name_server(data_path: &DataPath) -> &NameServer {
-    let node = &data_path.node;
-    let create = || NameServer::new(Arc::clone(&node.runtime), node.config.directory.join("state/networks"));
-    data_path.networks.name_server.get_or_init(create)
+    data_path.networks.name_server.get_or_init(|| NameServer::new(Arc::clone(&data_path.node.runtime)))
 }
 
 /// Starts serving the DNS queries of a running task. Queries that arrived earlier wait in its sockets.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use swarm_model::{ChangeRecord, Event, EventPayload, ObjectKind, Timestamp, Verb, legacy_text};
+use swarm_model::{ChangeRecord, Event, EventPayload, ObjectKind, Timestamp, Verb, stored_text};
 
 use super::view::{Problem, Subject};
 use crate::store::Store;
@@ -41,7 +41,7 @@ fn automatic_rollback(event: &Event) -> Option<(&Event, &ChangeRecord)> {
 fn stack_contains(stack: &ChangeRecord, service: &ChangeRecord) -> bool {
     let has_prefix = service.name.strip_prefix(&stack.name).is_some_and(|rest| rest.starts_with('_'));
     (stack.kind, service.kind) == (ObjectKind::Stack, ObjectKind::Service)
-        && (has_prefix || legacy_text::failed_service(&stack.description()) == Some(&service.name))
+        && (has_prefix || stored_text::failed_service(&stack.description()) == Some(&service.name))
 }
 
 fn rollback_warning(store: &Store, at: Timestamp, change: &ChangeRecord) -> Problem {

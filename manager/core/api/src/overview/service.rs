@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use swarm_model::{
     DesiredState, NodeId, PortMode, PortRange, PortSpec, Protocol, Resources, Service, StackState,
-    SystemFields, Task, TaskState, Timestamp, UpdateState, UpdateStatus, legacy_text,
+    SystemFields, Task, TaskState, Timestamp, UpdateState, UpdateStatus, stored_text,
 };
 
 use super::outage;
@@ -234,7 +234,7 @@ fn paused_update_problem(service: &Service) -> Option<SlotProblem> {
     match update.state {
         UpdateState::Paused | UpdateState::RollbackPaused => {
             // Keep only the cause, because the problem shows the state and the remedy separately.
-            let message = legacy_text::pause_cause(&update.message);
+            let message = stored_text::pause_cause(&update.message);
             let since = update.completed_at.unwrap_or(update.started_at);
             Some(service_wide_problem(SlotCause::Paused(message.to_owned()), since, 0))
         }

@@ -75,7 +75,6 @@ impl Responses {
         if report.server_errors() > 0 {
             self.is_unavailable = report.unavailable > report.server_errors() / 2;
         }
-        // Older proxies omit `answered`.
         if report.answered > 0 || report.responses[1] > 0 || report.server_errors() > report.proxy_errors {
             (self.has_responded, self.late, self.unanswered) = (true, None, None);
         } else {

@@ -42,7 +42,7 @@ pub struct RouteErrors(VecDeque<ErrorBucket>);
 impl RouteErrors {
     /// Adds a proxy's report and returns whether it has failures. `revision` is 0 if no task got the requests.
     pub fn record(&mut self, revision: u64, report: &RequestStats, now: Timestamp) -> bool {
-        // Older proxies omit `proxy_errors`, so use 5xx if no task was reached. Redirects and 4xx are then ignored.
+        // If no task was reached, only 5xx responses count, and redirects and 4xx are ignored.
         let (responses, errors) = match revision {
             0 => (report.server_errors(), report.server_errors()),
             _ => (report.response_count(), report.proxy_errors),

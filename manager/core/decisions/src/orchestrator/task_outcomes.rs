@@ -1,6 +1,6 @@
 //! Decides which tasks have finished and records their outcome, whose reason is the first thing an operator reads.
 
-use swarm_model::{DesiredState, FailureCause, Outcome, Service, TaskState, TaskStatus, legacy_text};
+use swarm_model::{DesiredState, FailureCause, Outcome, Service, TaskState, TaskStatus, stored_text};
 
 use super::plan::TaskAction;
 use super::plan_builder::PlanBuilder;
@@ -92,7 +92,7 @@ fn reported_cause(status: &TaskStatus) -> Option<FailureCause> {
     if status.state == TaskState::Failed {
         Some(FailureCause::Failed { exit_code: status.exit_code, oom_killed: status.oom_killed, error })
     } else if status.state == TaskState::Rejected {
-        let denied_registry = status.denied_registry.clone().filter(|it| legacy_text::is_domain(it));
+        let denied_registry = status.denied_registry.clone().filter(|it| stored_text::is_domain(it));
         Some(FailureCause::Rejected { denied_registry, error })
     } else {
         (!error.is_empty()).then_some(FailureCause::Stopped { error })

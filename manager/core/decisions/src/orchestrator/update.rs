@@ -9,7 +9,7 @@ mod progress;
 use std::time::Duration;
 
 use swarm_model::{
-    CanaryStep, FailureAction, Service, Timestamp, UpdateOrder, UpdateState, UpdateStatus, legacy_text,
+    CanaryStep, FailureAction, Service, Timestamp, UpdateOrder, UpdateState, UpdateStatus, stored_text,
 };
 
 use super::canary::{self, CanaryDecision, StepTasks};
@@ -173,7 +173,7 @@ fn try_complete(
     let message = if rolled_back {
         format!("{}; rollback completed", status.message)
     } else if progress.failure_count() > 0 {
-        legacy_text::partial_success_message(&progress.failure_text())
+        stored_text::partial_success_message(&progress.failure_text())
     } else if progress.updated_count() == 0 {
         "update completed: no task had to be replaced".to_owned()
     } else {
@@ -199,7 +199,7 @@ fn paused_status(
         state: UpdateState::Paused,
         failed_revision: progress.failed_revision.or(status.failed_revision),
         second_try: progress.second_try.or(status.second_try),
-        message: legacy_text::update_paused_message(failure, &target.service.spec.name),
+        message: stored_text::update_paused_message(failure, &target.service.spec.name),
         ..status.clone()
     }
 }
@@ -239,7 +239,7 @@ fn rollback_transition(
 fn rollback_paused_status(progress: &UpdateProgress, status: &UpdateStatus) -> UpdateStatus {
     UpdateStatus {
         state: UpdateState::RollbackPaused,
-        message: legacy_text::rollback_paused_message(&progress.failure_text(), &status.message),
+        message: stored_text::rollback_paused_message(&progress.failure_text(), &status.message),
         ..status.clone()
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use swarm_model::{DesiredState, Service, ServiceId, Task, UpdateState, UpdateStatus, legacy_text};
+use swarm_model::{DesiredState, Service, ServiceId, Task, UpdateState, UpdateStatus, stored_text};
 
 use super::allocate::TaskLocations;
 use super::free_capacity::CapacityMoves;
@@ -86,7 +86,7 @@ fn planned_rollback(
 fn pause_instead_of_rollback(service: &Service, plan: &mut ServicePlan, error: &ApiError) {
     let failure = plan.rollback_start_status.take().map(|status| status.message).unwrap_or_default();
     let cause = format!("{failure} (cannot roll back automatically: {error})");
-    let message = legacy_text::update_paused_message(&cause, &service.spec.name);
+    let message = stored_text::update_paused_message(&cause, &service.spec.name);
     let update =
         service.update.clone().map(|status| UpdateStatus { state: UpdateState::Paused, message, ..status });
     *plan = ServicePlan { update, ..ServicePlan::default() };

@@ -65,7 +65,7 @@ impl Store {
 
     /// Records the kinds of the service and of its dependencies, which it may have declared one-shot.
     pub(super) fn record_kinds(&mut self, id: ServiceId) {
-        let Some(service) = self.service(id).filter(|_| self.state_format() >= ServiceKind::FORMAT) else {
+        let Some(service) = self.service(id).filter(|_| self.state_format() >= 15) else {
             return;
         };
         let dependencies = service.spec.depends_on.keys().filter_map(|name| self.service_by_name(name));

@@ -305,7 +305,6 @@ fn volumes(method: &str, target: &Objects) -> Vec<Case> {
         }
         "GetRestore" | "EndRestore" => case!(RejectedUnchecked, RestoreSelector, id: "1".to_owned()),
         "ResumeRestore" => case!(RejectedUnchecked, ResumeRestoreRequest, id: "1".to_owned()),
-        "FinishRestore" => case!(Rejected, FinishRestoreRequest, name: name, node: node),
         _ => return Vec::new(),
     }]
 }

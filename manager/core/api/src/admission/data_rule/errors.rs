@@ -90,7 +90,7 @@ fn mount_instructions(mount: &Mount, name: &str, target: &str) -> String {
     format!("mount `{entry}` instead, and add `{name}: {{external: true}}` to the top-level `volumes:`")
 }
 
-/// Builds the error for all `losses`. `has_flag` is false if the client is too old for `--unmount-volume`.
+/// Builds the error for all `losses`.
 pub(super) fn deployment_error(losses: &[DataLoss]) -> ApiError {
     let explained = &losses[..losses.len().min(MAX_LISTED_PATHS)];
     let mut text = explained.iter().map(|loss| loss.text.as_str()).collect::<Vec<_>>().join("\n  ");

@@ -103,7 +103,7 @@ impl Store {
         self.try_update_cluster(stamp, |cluster| {
             let rotation = cluster.rotation.take_if(|rotation| rotation.root_digest == root_digest);
             let rotation = rotation.ok_or(ApplyError::NotFound("rotation"))?;
-            if cluster.format >= Cluster::FORMER_ROOTS_FORMAT {
+            if cluster.format >= 14 {
                 cluster.former_roots.push(format!("{}{}", cluster.root_certificate, rotation.cross_signed));
                 let excess = cluster.former_roots.len().saturating_sub(Cluster::MAX_FORMER_ROOTS);
                 cluster.former_roots.drain(..excess);

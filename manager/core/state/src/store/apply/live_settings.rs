@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use swarm_model::standalone::{LIVE_REPLICAS_FORMAT, LIVE_SETTINGS_FORMAT};
 use swarm_model::{Network, Service, ServiceId, ServiceSpec, Task};
 
 use super::{EntryStamp, StoreChange};
@@ -11,8 +10,8 @@ use crate::store::Store;
 impl Store {
     /// Whether the service's task stays, and gets the name and live settings of `next`.
     pub fn changes_live(&self, current: &ServiceSpec, next: &ServiceSpec) -> bool {
-        self.state_format() >= LIVE_SETTINGS_FORMAT && current.changes_live_to(next)
-            || self.state_format() >= LIVE_REPLICAS_FORMAT && current.changes_replicas_live_to(next)
+        self.state_format() >= 14 && current.changes_live_to(next)
+            || self.state_format() >= 16 && current.changes_replicas_live_to(next)
     }
 
     /// Makes the addresses of the service's running tasks match the networks of their revisions.

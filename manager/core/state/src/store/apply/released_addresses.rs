@@ -13,7 +13,7 @@ const PRUNE_STEP: usize = 32;
 impl Store {
     /// Call this with a task that is about to lose, or has just lost, its addresses.
     pub(super) fn record_releases(&mut self, task: &Task) {
-        if self.state_format() < AddressRelease::FORMAT || task.outcome.is_some() {
+        if self.state_format() < 16 || task.outcome.is_some() {
             return;
         }
         let (service, at) = (task.service, self.clock());

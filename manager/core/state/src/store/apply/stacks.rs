@@ -42,7 +42,7 @@ impl Store {
         check_version(base, current)?;
         self.refresh_rollback_revision(&name);
         self.record_backup_schedules(&name);
-        let records_history = self.state_format() >= Stack::HISTORY_FORMAT;
+        let records_history = self.state_format() >= 14;
         if records_history {
             self.record_revision_outcomes(&name, &status);
             self.record_file_rotations(&name);
@@ -227,8 +227,7 @@ impl Store {
         name: &String,
         has_passed: bool,
     ) -> Result {
-        let volumes = (has_passed && self.state_format() >= swarm_model::RestoreRun::FORMAT)
-            .then(|| self.verified_volumes(name));
+        let volumes = (has_passed && self.state_format() >= 16).then(|| self.verified_volumes(name));
         let stack = self.tables.stacks.get_mut(name).ok_or(ApplyError::NotFound("stack"))?;
         Arc::make_mut(stack).verification =
             Some(swarm_model::Verification { at: stamp.at, has_passed, volumes });

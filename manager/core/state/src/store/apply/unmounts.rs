@@ -31,7 +31,7 @@ impl Store {
         changed: &StoreChange,
     ) -> Vec<PendingEvent> {
         let mut changes = ServiceChanges::default();
-        if self.state_format() >= Unmount::MIN_STATE_FORMAT {
+        if self.state_format() >= 14 {
             self.collect_changes(changed, &mut changes);
         }
         self.record_removed_binds(&changes.previous_states);

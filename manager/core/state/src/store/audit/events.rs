@@ -2,9 +2,7 @@
 
 mod secrets;
 
-use swarm_model::{
-    Actor, ChangeDetail, EventPayload, NodeId, NodeRecord, Outcome, TaskId, TaskRecord, TaskStep, shorten,
-};
+use swarm_model::{Actor, EventPayload, NodeId, NodeRecord, Outcome, TaskId, TaskRecord, TaskStep, shorten};
 
 use super::changes::{MAX_REASON_LEN, describe_change};
 use super::{format_13, size_limit};
@@ -38,7 +36,7 @@ pub(in crate::store) fn event_for_action(
 fn change_event(store: &Store, by: Option<&Actor>, action: &Action) -> Option<EventPayload> {
     let mut record = describe_change(store, by, action)?;
     record.by = by.cloned();
-    if store.state_format() < ChangeDetail::FORMAT {
+    if store.state_format() < 14 {
         record.difference = format_13::legacy_change_text(store, action, record.detail.take().as_ref());
     }
     record.detail = record.detail.take().map(|detail| secrets::name_secrets(store, action, detail));

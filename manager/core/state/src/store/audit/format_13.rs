@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use swarm_model::legacy_text::audit;
+use swarm_model::stored_text::audit;
 use swarm_model::{
     ChangeDetail, ClusterEncryption, ContainerSpec, FileKind, FileObject, MAX_CHANGE_BYTES, NodeSpec,
     PortRange, PortSpec, Service, ServiceMode, ServiceSpec, shorten,

@@ -8,7 +8,7 @@ use crate::store::Store;
 
 impl Store {
     pub(super) fn stack_of_event(&self, payload: &EventPayload) -> Option<Arc<str>> {
-        if self.state_format() < Scope::FORMAT {
+        if self.state_format() < 14 {
             return None;
         }
         let stack = match payload {

@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 
-use swarm_model::legacy_text::audit::{STOPPED_FIELD, file_field};
 use swarm_model::route_options::{OPTIONS, RouteOption};
+use swarm_model::stored_text::audit::{STOPPED_FIELD, file_field};
 use swarm_model::{
     AuditValue, ContainerSpec, FieldChange, FieldValue, FileTarget, GenericDemand, HealthCheck, HealthTest,
     Mount, MountKind, NodeSpec, PortMode, PortRange, Resources, RestartPolicy, Route, RouteRules,

@@ -28,7 +28,7 @@ impl Store {
     ) -> Option<TrashTerms> {
         let stack = self.stack_of_volume(volume);
         let is_preview = stack.and_then(|name| self.stack(name)).is_some_and(|it| it.preview.is_some());
-        if undo.purge || is_preview || self.state_format() < TrashTerms::FORMAT {
+        if undo.purge || is_preview || self.state_format() < 15 {
             return None;
         }
         let may_recover = |scope: &Scope| {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use swarm_model::legacy_text::audit::file_field;
+use swarm_model::stored_text::audit::file_field;
 use swarm_model::{ChangeDetail, FieldChange, FieldValue, FileKind, ServiceSpec};
 
 use crate::store::{Action, Store};

@@ -2,7 +2,7 @@
 //! messages of updates and stacks in every format.
 //!
 //! Each fact has its encoder and its decoder here. The strings are a stored format, not wording: existing data contains
-//! them, and released binaries parse them. Do not change them. The free text that callers pass in can change.
+//! them. Do not change them. The free text that callers pass in can change.
 //! To show different wording, decode the fact and format it in the view.
 
 pub mod audit;
@@ -27,13 +27,6 @@ pub fn exit_reason(code: i32, cause: &str) -> String {
 pub fn exit_cause(reason: &str) -> &str {
     let rest = reason.strip_prefix(EXIT_CODE_PREFIX).and_then(|rest| rest.split_once(": "));
     rest.map_or(reason, |(_, cause)| cause)
-}
-
-/// Appends a note that `registry` denied access to a task's failure `reason`, unless it already has one.
-pub fn record_denied_registry(reason: &mut String, registry: &str) {
-    if is_domain(registry) && denied_registry(reason).is_none() {
-        reason.push_str(&format!(" (registry {registry}{ACCESS_DENIED_MARKER})"));
-    }
 }
 
 /// Extracts the registry that denied an image pull. A node wrote `reason`, so the domain is validated.
@@ -113,9 +106,6 @@ mod tests {
             "image a.io:5000/web:1: registry a.io:5000 refuses this user and password",
         ] {
             assert_eq!(denied_registry(released), Some("a.io:5000"));
-            let mut reason = released.to_owned();
-            record_denied_registry(&mut reason, "a.io:5000");
-            assert_eq!(reason, released);
         }
         assert_eq!(denied_registry("image web:1: not found"), None);
     }
@@ -124,9 +114,6 @@ mod tests {
     fn denied_registry_must_be_a_domain() {
         for invalid in ["", "--help", "a;b", "$(a)", &"a".repeat(300)] {
             assert_eq!(denied_registry(&format!("registry {invalid} does not give access")), None);
-            let mut reason = "denied".to_owned();
-            record_denied_registry(&mut reason, invalid);
-            assert_eq!(reason, "denied");
         }
     }
 
