@@ -141,7 +141,7 @@ fn the_scripts_of_a_package_set_up_the_service_and_undo_that() {
         program dpkg 'exec /usr/bin/dpkg --root /run/root --log /dev/null --force-script-chrootless "$@"'
         program apt-get 'for file; do :; done; cp -r /run/home/swarm/bin /usr/local; [ $1 = update ] || dpkg -i $file'
         swarmctl() {{ /proc/1/fd/3 "$@" || echo "exit code $?"; grep -q override_rc /etc/needrestart/conf.d/swarmd.conf &&
-            /usr/local/sbin/dpkg --remove swarmd && [ ! -e /etc/needrestart/conf.d/swarmd.conf ] && echo removed; }}"#,
+            dpkg --remove swarmd && [ ! -e /etc/needrestart/conf.d/swarmd.conf ] && echo removed; }}"#,
         shell_quote(include_str!("../../../deploy/packaging/after-install.sh")),
         shell_quote(include_str!("../../../deploy/packaging/before-remove.sh")),
     );
