@@ -91,7 +91,7 @@ async fn an_update_needs_the_current_version_and_keeps_unchanged_fields() {
     let mut changed = before.spec.clone().unwrap();
     let mode = v1::service_mode::Mode::Replicated(v1::service_mode::Replicated { replicas: 3 });
     changed.mode = Some(v1::ServiceMode { mode: Some(mode) });
-    let update = |version| update_web(version, changed.clone(), 0);
+    let update = |version| update_web(version, changed.clone(), PREVIOUS_FORMAT);
     let version = before.meta.unwrap().version;
     let stale = services.update(update(version + 1_000)).await.unwrap_err();
     assert_eq!(stale.code(), Code::Aborted);
@@ -102,7 +102,7 @@ async fn an_update_needs_the_current_version_and_keeps_unchanged_fields() {
 }
 
 #[tokio::test]
-async fn a_released_client_can_update_a_service_that_mounts_the_docker_socket() {
+async fn an_update_without_docker_api_access_keeps_the_default() {
     let cluster = Cluster::new().await;
     let mut sent = spec("web", "shop/web:1", 1);
     let kind = Some(v1::mount::Kind::BindSource("/var/run/docker.sock".to_owned()));
@@ -110,7 +110,7 @@ async fn a_released_client_can_update_a_service_that_mounts_the_docker_socket() 
     sent.task.as_mut().unwrap().container.as_mut().unwrap().mounts.push(mount);
     cluster.services().create(create(sent.clone())).await.unwrap();
     let version = cluster.service("web").await.meta.unwrap().version;
-    let request = update_web(version, sent, 12);
+    let request = update_web(version, sent, PREVIOUS_FORMAT);
     let after = cluster.services().update(request).await.unwrap().into_inner().service.unwrap();
     assert_eq!(
         after.spec.unwrap().task.unwrap().container.unwrap().docker_api(),

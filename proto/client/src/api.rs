@@ -1,5 +1,7 @@
 //! The gRPC clients of one connection, and the rule for retries.
 
+mod gate;
+
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -15,7 +17,8 @@ use tonic::body::Body;
 use tonic::codec::CompressionEncoding;
 use tower::{BoxError, Service, ServiceExt};
 
-use crate::gate::{self, FormatGate};
+use self::gate::FormatGate;
+pub use self::gate::require_supported_format;
 
 /// The gRPC message size limit. It is high because a list response is one message, even in a large cluster.
 const MAX_MESSAGE_BYTES: usize = 256 << 20;

@@ -5,13 +5,12 @@ mod api;
 pub mod container;
 pub mod control;
 pub mod first_placement;
-mod gate;
 mod project;
 pub mod standalone;
 pub mod watch;
 
+pub use api::require_supported_format;
 pub use api::{Api, is_transient, retry_for};
 pub use container::{Container, ContainerState};
-pub use gate::require_supported_format;
 pub use project::ProjectState;
 pub use watch::Watch;

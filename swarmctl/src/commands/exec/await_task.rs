@@ -189,7 +189,7 @@ mod tests {
             assert_eq!(wait_timeout(&service, &tasks, &selection(None)), expected, "row {row}");
             let timeout = wait_timeout(&service, &tasks, &selection(Some(2)));
             assert_eq!(timeout, None, "row {row}, no such replica");
-            service.spec.get_or_insert_default().stopped = true;
+            service.set_lifecycle(v1::Lifecycle::Stopped);
             assert_eq!(wait_timeout(&service, &tasks, &selection(None)), None, "row {row}, stopped");
         }
     }

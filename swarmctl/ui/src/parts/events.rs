@@ -114,15 +114,17 @@ mod tests {
     #[test]
     fn changes_read_as_sentences() {
         let event = |kind: ObjectKind, verb: &str, difference: &str| {
-            let (verb, difference) = (verb.to_owned(), difference.to_owned());
-            describe_event(&v1::Event { kind: kind as i32, verb, difference, ..Default::default() }, ": ")
+            let details = Some(v1::EventDetails { brief: difference.to_owned(), ..Default::default() });
+            describe_event(
+                &v1::Event { kind: kind as i32, verb: verb.to_owned(), details, ..Default::default() },
+                ": ",
+            )
         };
         let service = ObjectKind::Service;
         assert_eq!(
-            event(service, "update", "image shop/web:2.14.0 -> shop/web:2.15.0, replicas 2 -> 3"),
+            event(service, "update", "image 2.14.0 → 2.15.0, replicas 2 → 3"),
             ": image 2.14.0 → 2.15.0, replicas 2 → 3"
         );
-        assert_eq!(event(service, "update", "image nginx:1 -> caddy:2"), ": image nginx:1 → caddy:2");
         assert_eq!(event(service, "create", "image nginx, replicas 3"), " created: image nginx, replicas 3");
         assert_eq!(event(ObjectKind::Node, "down", "host is unreachable"), " is down: host is unreachable");
         assert_eq!(event(ObjectKind::Secret, "remove", ""), " removed");

@@ -122,21 +122,25 @@ mod tests {
 
     #[test]
     fn a_rolled_back_version_is_marked() {
-        let event = |time, verb: &str, difference: &str| v1::Event {
+        let event = |time, verb: &str, before: &str, after: &str| v1::Event {
             time,
             kind: ObjectKind::Service as i32,
             verb: verb.to_owned(),
-            difference: difference.to_owned(),
+            details: Some(v1::EventDetails {
+                image_before: before.to_owned(),
+                image_after: after.to_owned(),
+                ..Default::default()
+            }),
             ..Default::default()
         };
         let history = [
-            event(4, "update", "replicas 2 -> 3"),
-            event(3, "rollback", "image shop/web:2 -> shop/web:1"),
-            event(2, "update", "image shop/web:1 -> shop/web:2, replicas 1 -> 2"),
+            event(4, "update", "", ""),
+            event(3, "rollback", "shop/web:2", "shop/web:1"),
+            event(2, "update", "shop/web:1", "shop/web:2"),
         ];
         let ran = version_periods(&history);
         let versions: Vec<_> = ran.iter().map(|ran| (ran.since, ran.version.as_str(), ran.failed)).collect();
         assert_eq!(versions, [(0, "1", false), (2, "2", true), (3, "1", false)]);
-        assert_eq!(version_periods(&[event(1, "create", "image nginx:1, replicas 2")])[0].version, "1");
+        assert_eq!(version_periods(&[event(1, "create", "", "nginx:1")])[0].version, "1");
     }
 }

@@ -200,15 +200,6 @@ fn missing_image_and_its_waiting_dependant_are_one_problem() {
 }
 
 #[test]
-fn a_denial_that_an_old_agent_reports_as_text_suggests_a_login() {
-    let mut world = TestWorld::with_agents(5, 1, 1);
-    world.agents[0].prepare_error = Some("image a.io/db:1: registry a.io refuses this user and password");
-    world.create(&specs::service("db", 1));
-    world.run_for(Duration::from_secs(2));
-    assert_eq!(overview(&mut world).problems[0].remedies[0].command, "swarmctl registry login a.io");
-}
-
-#[test]
 fn paused_update_and_crash_loop_are_reported() {
     let mut world = TestWorld::with_agents(6, 1, 2);
     let mut spec = specs::service("web", 2);

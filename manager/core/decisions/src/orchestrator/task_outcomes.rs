@@ -110,15 +110,13 @@ mod tests {
     use swarm_model::Timestamp;
 
     use super::*;
-    use crate::store::format_versions::strip_unsupported;
 
     fn outcome(status: &TaskStatus) -> Outcome {
         Outcome::new(status.state, status.at, reported_cause(status))
     }
 
-    /// Returns the outcome's encoding in `format`, and the outcome that is read from it.
-    fn store(mut outcome: Outcome, format: u32) -> (String, Outcome) {
-        strip_unsupported(&mut outcome, format);
+    /// Returns the outcome's encoding , and the outcome that is read from it.
+    fn store(outcome: Outcome) -> (String, Outcome) {
         let bytes = rmp_serde::to_vec_named(&outcome).unwrap();
         (String::from_utf8_lossy(&bytes).into_owned(), rmp_serde::from_slice(&bytes).unwrap())
     }
@@ -127,10 +125,12 @@ mod tests {
         let error = error.to_owned();
         let new =
             outcome(&TaskStatus { error, exit_code, oom_killed, ..TaskStatus::new(state, Timestamp::ZERO) });
-        let ((typed_bytes, typed), (text_bytes, text)) = (store(new.clone(), 14), store(new.clone(), 13));
-        assert_eq!((typed.reason.as_str(), text.reason.as_str()), (expect, expect));
-        assert_eq!((typed.summary(), &typed), (text.summary(), &new));
-        assert!(!typed_bytes.contains("exit code") && !text_bytes.contains("cause"));
+        let (bytes, stored) = store(new.clone());
+        assert_eq!((stored.reason.as_str(), &stored), (expect, &new));
+        assert!(!bytes.contains("exit code"));
+        // Formats before 14 stored only the text.
+        let (_, text) = store(Outcome { cause: None, ..new });
+        assert_eq!((text.reason.as_str(), text.summary()), (expect, stored.summary()));
     }
 
     #[test]
@@ -156,9 +156,7 @@ mod tests {
             let denied_registry = Some("a.io:5000".to_owned());
             let rejected = TaskStatus::new(TaskState::Rejected, Timestamp::ZERO);
             let status = TaskStatus { error, denied_registry, ..rejected };
-            for format in [13, 14] {
-                assert_eq!(store(outcome(&status), format).1.denied_registry(), Some("a.io:5000"));
-            }
+            assert_eq!(store(outcome(&status)).1.denied_registry(), Some("a.io:5000"));
         }
     }
 }

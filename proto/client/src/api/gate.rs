@@ -20,7 +20,7 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 use tower::Service;
 
-use crate::api::Api;
+use super::Api;
 
 /// The prefixes of the operations that need no leader and change no cluster state. The check would need a leader.
 const LEADERLESS_OPERATIONS: [&str; 5] =
