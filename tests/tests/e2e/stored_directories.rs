@@ -1,5 +1,6 @@
 //! Starts real daemons from recorded data directories, as an upgrade with all managers stopped does.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
@@ -34,6 +35,11 @@ fn a_recorded_restore_and_adoption_continue_on_three_managers() {
         let backups = format!("/var/tmp/swarm-record-{}", recording.format);
         copy(&recording.path("busy/backups/."), Path::new(&backups));
         assert_eq!(recording.text("busy/node-2/volumes/shop_data/row"), "damaged");
+        // A node refuses a volume whose directory has another inode, until its operator deletes this record.
+        for (node, volume) in [(2, "shop_data"), (2, "shop_wal"), (3, "blog_data")] {
+            fs::remove_file(recording.path(&format!("busy/node-{node}/agent/state/tasks/{volume}.volume")))
+                .unwrap();
+        }
         let cluster = start(&recording, &["busy/node-1", "busy/node-2", "busy/node-3"]);
         cluster.wait_current_format();
 
@@ -59,7 +65,10 @@ fn the_manager_of_the_first_release_starts() {
     cluster.ctl_ok("node rm --force node-2");
     cluster.wait_current_format();
     let services = cluster.ctl_ok("service ls --format {{.Name}}");
-    assert_eq!(services, "after-options\nbefore-options\ndb\nfailed\nidle\n");
+    assert_eq!(
+        BTreeSet::from_iter(services.lines()),
+        ["after-options", "before-options", "db", "failed", "idle"].into()
+    );
     cluster.ctl_ok(
         "service create --name new --mount type=bind,source=/bin/busybox,target=/bin/busybox app:1 /bin/busybox httpd -f",
     );

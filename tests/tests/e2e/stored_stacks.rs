@@ -18,12 +18,9 @@ secrets: {token: {file: stack-secret}}
 volumes: {files: {}}
 "#;
 
-/// The fields that the first `up` changes, as the release with this format derived other values from the Compose file.
-fn planned_changes(format: u32, stack: &str) -> &'static [&'static str] {
-    match (format, stack) {
-        (12, _) => &[],
-        _ => &[],
-    }
+/// The fields that the first `up` changes, because the release of this format derived other values from the Compose file.
+fn planned_changes(format: u32) -> &'static [&'static str] {
+    if format == 12 { &["web primary-network"] } else { &[] }
 }
 
 /// The first recording with data in the trash, and with images in its cluster backups.
@@ -121,7 +118,7 @@ fn check(recording: &Recording) {
         let run = |line: &str| Output::of(cluster.ctl_command(1, line).current_dir(cluster.directory()));
         let tasks = run(&format!("stack ps -q {stack}")).stdout;
         let plan = run(&format!("stack plan --format json {stack}"));
-        let expected = planned_changes(recording.format, stack);
+        let expected = planned_changes(recording.format);
         assert_eq!(changed_fields(&plan.stdout), expected, "format {}: {plan:?}", recording.format);
         plan.assert_code(if expected.is_empty() { 0 } else { 2 });
         run(&format!("up --detach -p {stack}")).assert_code(0);

@@ -3,16 +3,18 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use swarm_manager_core::api::{GetSecrets, GetVolume};
+use swarm_manager_core::api::{GetSecrets, GetVolume, StateCapture};
 use swarm_manager_core::background::Work;
 use swarm_manager_core::interface::RecoveredState;
 use swarm_manager_core::recovery::SalvagedState;
 use swarm_model::{AdoptionPhase, PREVIOUS_FORMAT, STATE_FORMAT};
 use swarm_sim::script::TestWorld;
-use swarm_stored::{recordings, recordings_since};
+use swarm_stored::{UntypedValue, recordings, recordings_since};
 
 use crate::files::{assert_kept, backup_objects, losses, read_busy_disks, read_disk, replay};
 use crate::three_managers;
+
+const CHANGE_EVENTS_TABLE: u8 = 9;
 
 /// All values that raising the state format drops or changes in the recordings. A path starts with the number of its
 /// table in hexadecimal, and `*` stands for any number.
@@ -24,6 +26,7 @@ const CHANGED_BY_THE_UPGRADE: &[&str] = &[
     "01/updated_at",
     "01/version",
     "0d",
+    // The records of what earlier releases deployed.
     "01/memory_placement_since",
     "12/revisions/*/client_formats",
 ];
@@ -73,10 +76,21 @@ fn changed_by_raises(mut disk: RecoveredState, world: &mut TestWorld) -> BTreeSe
     let first_with = |format| indexes.partition_point(|it| replay(&disk, *it).cluster().format < format);
     let raises = [PREVIOUS_FORMAT, STATE_FORMAT].map(first_with).into_iter().filter(|position| *position > 0);
     let changes = raises.flat_map(|position| {
-        let before: Vec<_> = replay(&disk, indexes[position - 1]).capture().objects().collect();
-        losses(&before, &replay(&disk, indexes[position]).capture())
+        let [before, after] = [position - 1, position].map(|it| replay(&disk, indexes[it]).capture());
+        assert!(change_events(&after).starts_with(&change_events(&before)), "the audit trail has changed");
+        losses(&before.objects().filter(|it| it.key.0[0] != CHANGE_EVENTS_TABLE).collect::<Vec<_>>(), &after)
     });
     changes.map(|change| general_path(&change)).collect()
+}
+
+/// Returns the events of all pages. A raise appends one.
+fn change_events(state: &StateCapture) -> Vec<UntypedValue> {
+    #[derive(serde::Deserialize)]
+    struct Page {
+        events: Vec<UntypedValue>,
+    }
+    let pages = state.objects().filter(|it| it.key.0[0] == CHANGE_EVENTS_TABLE);
+    pages.flat_map(|page| rmp_serde::from_slice::<(u64, Page)>(&page.value).unwrap().1.events).collect()
 }
 
 /// Turns e.g. "/12ab/revisions/3/outcome was dropped" into "12/revisions/*/outcome".
