@@ -52,7 +52,7 @@ impl Servers {
             config += &format!("Host s{number}\nHostName {}\n", servers.cluster.address(number));
             servers.boot(number);
         }
-        let user = if has_other_tools() { "ubuntu" } else { "root" };
+        let user = if Self::has_other_tools() { "ubuntu" } else { "root" };
         fs::write(servers.path("laptop_config"), format!("User {user}\n{config}")).expect(SETUP);
         fs::write(servers.path("config"), config).expect(SETUP);
         let ssh = format!(
@@ -62,10 +62,15 @@ impl Servers {
         servers
     }
 
+    /// Whether `SWARM_SERVER_TOOLS` replaces programs of the servers.
+    pub fn has_other_tools() -> bool {
+        std::env::var_os("SWARM_SERVER_TOOLS").is_some_and(|it| !it.is_empty())
+    }
+
     /// `sha256sum` dominates the installation time of a debug build. OpenSSL uses the processor's SHA instructions.
     #[must_use]
     pub fn with_fast_checksums(self) -> Self {
-        if has_other_tools() {
+        if Self::has_other_tools() {
             return self;
         }
         for number in 1..=self.cluster.network().node_count() {
@@ -162,10 +167,6 @@ impl Servers {
         ));
         format!("--package={}", self.path(&format!("{version}.tar")).display())
     }
-}
-
-fn has_other_tools() -> bool {
-    std::env::var_os("SWARM_SERVER_TOOLS").is_some_and(|it| !it.is_empty())
 }
 
 pub(super) fn write_executable(path: &Path, text: &str) {

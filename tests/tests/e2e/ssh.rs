@@ -57,7 +57,9 @@ fn an_interrupted_create_is_completed_by_running_it_again() {
     assert!(!servers.local_path(4, "bin").exists());
     let nft = |script: &str| servers.shell(&format!("ssh -F config s4 /usr/sbin/nft \"'{script}'\""));
     nft("table inet wall { chain input { type filter hook input priority 0; udp dport 14789 drop; }; }");
-    laptop.fails("node add --timeout 10s s4", 1, "cannot exchange container traffic");
+    // The `timeout` of uutils limits uploads to 5 MB/s, which is too slow for both unstripped programs.
+    let source = if Servers::has_other_tools() { format!("'{package}'") } else { String::new() };
+    laptop.fails(&format!("node add --timeout 10s {source} s4"), 1, "cannot exchange container traffic");
     nft("delete table inet wall");
     assert_eq!(laptop.ok("node add s4"), "s4\n");
     laptop.fails("node add --role manager s4", 1, "swarmctl node promote s4");
