@@ -7,7 +7,7 @@ exec 3<"$1"
 ip link set lo up
 for directory in /run /usr/local /tmp; do mount -t tmpfs -o mode=755 none "$directory"; done
 mkdir -p /run/sshd /run/systemd/system /run/home/.ssh /run/home/swarm/bin /usr/local/sbin
-export HOME=/run/home PATH=/usr/local/sbin:/usr/local/bin:$PATH
+export HOME=/run/home PATH="/usr/local/sbin:/usr/local/bin:$PATH"
 cd
 ssh-keygen -q -t ed25519 -N '' -f .ssh/id_ed25519
 printf 'Host *\nHostName 127.0.0.1\n' >.ssh/config
