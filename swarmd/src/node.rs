@@ -71,6 +71,7 @@ pub struct Node {
     suspension: Mutex<Option<Suspension>>,
     /// Notified when the node is suspended, or when the leader may have rejected this machine as a clone.
     identity_changed: Arc<Notify>,
+    membership_changed: Arc<Notify>,
     /// The reason for a fatal failure, which stops the daemon.
     failure: watch::Sender<Option<String>>,
 }
@@ -95,6 +96,7 @@ impl Node {
             removal: Mutex::new(None),
             suspension: Mutex::new(None),
             identity_changed: Arc::default(),
+            membership_changed: Arc::default(),
             failure: watch::Sender::new(None),
         };
         let Some(record) = data_dir.read_record()? else { return Ok(node) };
@@ -235,7 +237,9 @@ impl Node {
     /// Renews the certificate before it expires, for as long as the node is a member.
     pub async fn keep_certificate_renewed(&self) {
         loop {
-            tokio::time::sleep(self.renewal_delay().await).await;
+            // A locked manager has no membership yet, and its certificate may have expired by the time it is unlocked.
+            let _ =
+                tokio::time::timeout(self.renewal_delay().await, self.membership_changed.notified()).await;
             if !self.renewal_delay().await.is_zero() {
                 continue;
             }
@@ -374,6 +378,7 @@ impl Node {
             });
         }
         *current = Some(membership);
+        self.membership_changed.notify_one();
     }
 
     fn engine_description(&self, data_address: std::net::Ipv4Addr) -> EngineDescription {
