@@ -1,5 +1,5 @@
 //! Generates the nodes' memory reports. During faults they are noisy, late or lost, and afterwards they are steady.
-//! Some hosts never report.
+//! Some hosts never report, and on some all tasks have anonymous volumes.
 
 use std::time::Duration;
 
@@ -17,13 +17,19 @@ pub struct MemoryReports {
     /// The use of the largest task. With 0, no node reports.
     max_task_bytes: u64,
     host_without_reports: usize,
+    host_with_anonymous_volumes: usize,
 }
 
 impl MemoryReports {
     pub fn new(seed: u64) -> Self {
         let mut rng = SimRng::new(seed, "memory reports");
         let max_task_bytes = [0, 128, 128, 128, 256, 256, 1_024, 1_024][rng.below(8)] << 20;
-        Self { max_task_bytes, host_without_reports: rng.below(12), rng }
+        Self {
+            max_task_bytes,
+            host_without_reports: rng.below(12),
+            host_with_anonymous_volumes: rng.below(12),
+            rng,
+        }
     }
 }
 
@@ -55,7 +61,7 @@ impl World {
     }
 
     fn measure_memory(&mut self, host: usize) -> MemoryReport {
-        let MemoryReports { rng, max_task_bytes, .. } = &mut self.memory;
+        let MemoryReports { rng, max_task_bytes, host_with_anonymous_volumes, .. } = &mut self.memory;
         let mut vary = |bytes: u64| if self.faults_enabled { rng.in_range(0..bytes) } else { bytes };
         let total_bytes = self.hosts[host].engine.resources.memory_bytes;
         let mut report =
@@ -63,15 +69,20 @@ impl World {
         for assignment in self.hosts[host].runtime.running().map(|it| &it.assignment) {
             let bytes = vary(steady_bytes(*max_task_bytes, assignment.service));
             report.used_bytes += bytes;
-            report.tasks.insert(assignment.task, TaskMemory { bytes, has_anonymous_volumes: false });
+            let has_anonymous_volumes = host == *host_with_anonymous_volumes;
+            report.tasks.insert(assignment.task, TaskMemory { bytes, has_anonymous_volumes });
         }
         report
     }
 
     /// Whether the leader learns that the node's tasks have no anonymous volumes, without which it moves none.
     pub fn reports_volumes(&self, node: &Node) -> bool {
-        let MemoryReports { max_task_bytes, host_without_reports, .. } = self.memory;
-        max_task_bytes > 0 && self.hosts.get(host_without_reports).is_none_or(|it| it.node != node.id)
+        let MemoryReports { max_task_bytes, host_without_reports, host_with_anonymous_volumes, .. } =
+            self.memory;
+        max_task_bytes > 0
+            && [host_without_reports, host_with_anonymous_volumes]
+                .iter()
+                .all(|host| self.hosts.get(*host).is_none_or(|it| it.node != node.id))
     }
 
     /// Whether the leader may remember a peak that the reports no longer show: that of a task on a host without
