@@ -3,8 +3,10 @@
 use swarm_tests::e2e::{Cluster, Options, poll_until};
 
 fn small_cluster() -> Cluster {
-    Cluster::with(Options { nodes: 1, small_disks: 1, disk_bytes: Some(512 << 20), ..Options::default() })
-        .with_busybox()
+    // The node keeps a copy of `swarmd` on this disk, and its size depends on the build profile.
+    let program_bytes = std::fs::metadata(swarm_tests::e2e::binary("swarmd")).expect("swarmd is built").len();
+    let disk_bytes = Some(((program_bytes >> 20) + 240) << 20);
+    Cluster::with(Options { nodes: 1, small_disks: 1, disk_bytes, ..Options::default() }).with_busybox()
 }
 
 fn build(cluster: &Cluster, name: &str, script: &str) {
