@@ -32,6 +32,7 @@ pub(super) fn node_problem(
     let fleet = &view.observed.fleet;
     let (is_manager, message) = (overview.view.manager_status.is_some(), overview.view.message.clone());
     let start = || Remedy::on_host(&name, "systemctl restart swarmd");
+    let upgrade = || Remedy::on_any_host("swarmctl cluster upgrade");
     let new = |state: &str, since, cause: String, remedies| Problem {
         remedies,
         ..Problem::new(format!("node {}", node.id), node_subject(node), state, since, cause)
@@ -73,6 +74,9 @@ pub(super) fn node_problem(
             );
             Some(new("manager lost", now, cause, vec![start()]))
         }
+        NodeState::Ready if !fleet.is_supported(node.id) => {
+            Some(new("too old", now, message, vec![upgrade()]))
+        }
         NodeState::Ready
             if view.observed.is_outdated(node.id, view.store) || !fleet.accepts_new_tasks(node.id) =>
         {
@@ -80,10 +84,6 @@ pub(super) fn node_problem(
             fleet.session(node.id)?;
             let mut remedies = fleet.disk_shortage(node.id).map(|_| full_disk_remedies()).unwrap_or_default();
             remedies.push(Remedy::on_host(&name, "swarmctl cluster doctor"));
-            if !fleet.is_supported(node.id) {
-                let upgrade = vec![Remedy::on_any_host("swarmctl cluster upgrade")];
-                return Some(new("swarmd is too old", now, message, upgrade));
-            }
             let is_warning = !fleet.has_start_error(node.id);
             // A failing disk is reported as a separate problem.
             if (is_warning || view.observed.failovers.dead_disks.contains_key(&node.id))
@@ -93,16 +93,23 @@ pub(super) fn node_problem(
             }
             Some(Problem { is_warning, ..new("gets no new tasks", now, message, remedies) })
         }
-        NodeState::Ready => {
-            let left = view.observed.certificate_expires_in(node.id, now)?;
-            let cause = format!(
-                "the node's certificate expires in {} and has not been renewed",
-                wording::duration_in_words(left, wording::Precision::Rounded)
-            );
-            let renew = vec![Remedy::on_host(&name, "swarmctl cluster renew")];
-            Some(Problem { is_warning: true, ..new("certificate ends", now, cause, renew) })
-        }
+        NodeState::Ready => expiring_certificate(view, node, &name, now),
     }
+}
+
+fn expiring_certificate(view: &LeaderView<'_>, node: &Node, host: &str, now: Timestamp) -> Option<Problem> {
+    let left = view.observed.certificate_expires_in(node.id, now)?;
+    let cause = format!(
+        "the node's certificate expires in {} and has not been renewed",
+        wording::duration_in_words(left, wording::Precision::Rounded)
+    );
+    let problem =
+        Problem::new(format!("node {}", node.id), node_subject(node), "certificate ends", now, cause);
+    Some(Problem {
+        is_warning: true,
+        remedies: vec![Remedy::on_host(host, "swarmctl cluster renew")],
+        ..problem
+    })
 }
 
 /// Describes a node whose heartbeats have stopped, but whose timeout is too long for it to count as unresponsive yet.

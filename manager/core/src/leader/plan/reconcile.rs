@@ -79,13 +79,8 @@ impl Planner {
         self.state.deferred_actions.remove(&id);
         draft.timers.set(Timer::Service(id), plan.next_wakeup.into_iter().chain(recheck_at).min());
         self.state.set_awaits_start(id, plan.reconciles_on_task_start);
-        super::bookkeeping::set_status_reasons(
-            &mut self.state,
-            id,
-            std::mem::take(&mut plan.status_reasons),
-            store,
-            watch,
-        );
+        let reasons = std::mem::take(&mut plan.status_reasons);
+        super::bookkeeping::set_status_reasons(&mut self.state, id, reasons, store, watch);
         if plan.has_more_work {
             draft.unfinished_services.push(id);
         }
