@@ -61,8 +61,7 @@ fn the_manager_of_the_first_release_starts() {
     let recording = Recording::unpack(0);
     let cluster = start(&recording, &["manager"]);
     cluster.ctl_with_stdin(1, "cluster unlock", &recording.read("unlock-key")).assert_code(0);
-    // The recorded certificate lasts ten days.
-    cluster.wait_output(1, "cluster renew", |it| it.code == 0);
+    // The recorded certificate lasts ten days, after which the manager must renew it at once.
     cluster.wait_node(1, "Ready");
     cluster.ctl_ok("node rm --force node-2");
     cluster.wait_current_format();
