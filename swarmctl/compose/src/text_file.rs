@@ -68,15 +68,21 @@ pub fn invalid_utf8(line: usize) -> io::Error {
 
 fn decode(bytes: &[u8]) -> io::Result<String> {
     match UTF_8.decode(bytes) {
-        (text, _, false) => Ok(text.into_owned()),
+        (text, encoding, false) if encoding == UTF_8 || !ends_with_ascii_line(bytes) => Ok(text.into_owned()),
         (text, encoding, true) if encoding == UTF_8 => {
             Ok(text.replace(char::REPLACEMENT_CHARACTER, &INVALID_UTF8_MARKER.to_string()))
         }
-        (text, _, true) => Err(error_after_text(
+        (text, ..) => Err(error_after_text(
             text.split(char::REPLACEMENT_CHARACTER).next().unwrap_or_default(),
             "is not valid UTF-16, although the file starts with a UTF-16 byte order mark",
         )),
     }
+}
+
+/// Whether an ASCII line was appended to a UTF-16 file (`echo A=1 >> FILE`). It would decode as other characters, and be lost.
+fn ends_with_ascii_line(bytes: &[u8]) -> bool {
+    let tail = bytes.rsplit(|byte| *byte == 0).next().unwrap_or_default();
+    tail.len() > 2 && tail.ends_with(b"\n") && tail.is_ascii()
 }
 
 /// Converts line endings to LF, and removes the BOM from every line because concatenated files have several.
@@ -129,6 +135,9 @@ mod tests {
         check_error(b"a\nb\0\n\0", "line 2 contains a NUL byte");
         check_error(b"\xff\xfea\0\n\0b", "line 2 is not valid UTF-16");
         check_error(b"\xff\xfea\0\n\0\x00\xd8a\0", "line 2 is not valid UTF-16");
+        for line in ["A=1\n", "AB=12\n", "AB=1\r\n", ".env\n", "*.key\n", "DEBUG=false\n"] {
+            check_error(&[b"\xff\xfea\0\n\0", line.as_bytes()].concat(), "line 2 is not valid UTF-16");
+        }
         for utf32 in [b"\xff\xfe\0\0a\0\0\0", b"\0\0\xfe\xff\0\0\0a"] {
             check_error(utf32, "line 1 contains a NUL byte, so the file is binary, UTF-32, or");
         }
