@@ -306,7 +306,7 @@ fn an_invalid_agent_message_is_an_error() {
 }
 
 #[test]
-fn listening_programs_are_sent_in_a_heartbeat_for_older_managers() {
+fn listening_programs_are_sent_in_a_heartbeat() {
     let port = model::HostPort { protocol: model::Protocol::Tcp, published: 22 };
     let listening = model::AgentMessage::HostListeners([(port, "sshd".to_owned())].into());
     let message = wire::AgentMessage::from(&listening);
